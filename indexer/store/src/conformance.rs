@@ -9,6 +9,8 @@
 //! ```
 //!
 //! Each case gets a store of its own. A case fails by panicking.
+//!
+//! Other tests of a store use the suite's [`Reader`] too.
 
 mod appends;
 mod concurrent;
@@ -63,9 +65,11 @@ pub use leases::{
     leases_are_seen_by_writers_and_watchers,
 };
 pub use make::{drains, lease};
+pub use reader::{Reader, ReaderSettings};
 pub use readers::{
     snapshots_under_load_are_consistent, watches_resumed_from_any_revision_converge,
 };
+pub use replica::Replica;
 pub use routes::{
     a_route_recorded_again_changes_nothing, evictions_restarts_and_removals_drop_route_keys,
     expire_command_removes_routes_up_to_its_time, routes_are_evicted_in_lru_order,

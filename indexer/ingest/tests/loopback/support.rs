@@ -6,12 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::metrics::Registry;
-use futures::StreamExt;
 use indexer_ingest::{BindSettings, ConnectSettings, IngestSettings, Ingestor, TcpAddress};
-use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, WatchItem};
-use proto_model::{
-    Cursor, Delta, Endpoint, Publisher, PublisherLeaseStatus, Rank, Timestamp, Trust,
-};
+use indexer_store::conformance::Reader;
+use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWriter};
+use proto_model::{Cursor, Endpoint, Publisher, PublisherLeaseStatus, Rank, Timestamp, Trust};
 use simulator::process::free_port;
 
 use crate::engine::Engine;
@@ -175,50 +173,20 @@ impl Rig {
 
     /// The chain values that a new reader would see for the engine.
     pub(crate) async fn listed(&self, engine: &Engine) -> BTreeSet<u64> {
-        let mut watch = self.store.watch(None);
-        let (mut holder, mut scope, mut keys) = (None, None, BTreeSet::new());
-        loop {
-            match watch
-                .next()
-                .await
-                .expect("a watch does not end")
-                .expect("the store answers")
-            {
-                WatchItem::SnapshotEnd { .. } => break,
-                WatchItem::Snapshot(deltas) => {
-                    for delta in deltas.iter() {
-                        match delta {
-                            Delta::HolderBegan {
-                                holder: new,
-                                publisher: whose,
-                                ..
-                            } if *whose == publisher(engine) => {
-                                holder = Some(*new);
-                            }
-                            Delta::Space(announced) if announced.publisher == publisher(engine) => {
-                                scope = Some(announced.space.scope());
-                            }
-                            Delta::Stored {
-                                holder: whose,
-                                keys: stored,
-                                ..
-                            } if Some(*whose) == holder => {
-                                keys.extend(stored.iter().copied());
-                            }
-                            _ => {}
-                        }
-                    }
-                }
-                _ => {}
-            }
+        let mut reader = Reader::new(&*self.store);
+        while reader.at.is_none() {
+            reader.step().await.expect("the store answers");
         }
-        let scope = scope.or(if keys.is_empty() {
-            Some(proto_model::Scope(0))
-        } else {
-            None
-        });
-        let scope = scope.expect("a space is announced before its blocks");
-        keys.into_iter().map(|key| scope.chain(key)).collect()
+
+        let publisher = publisher(engine);
+        let blocks = reader.replica.blocks(&publisher);
+        if blocks.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let space = reader.replica.spaces(&publisher).and_then(BTreeSet::last);
+        let scope = space.expect("blocks have an announced space").scope();
+        blocks.iter().map(|(_, key)| scope.chain(*key)).collect()
     }
 }
 

@@ -8,7 +8,7 @@ use proto_model::Change;
 
 use crate::make::{append, batch, events, message, one, publisher};
 use crate::proxy::Proxy;
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{PATIENCE, Server, connect, options};
 
 fn small(server: &Server) -> RedisSettings {
@@ -38,7 +38,7 @@ pub(crate) async fn until(server: &Server, field: &str, holds: impl Fn(u64) -> b
 async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
     let server = Server::start().await;
     let store = connect(small(&server)).await;
-    let mut early = Reader::new(&store);
+    let mut early = reader_of(&store);
     early.step().await.expect("the follower begins");
 
     let begun = tokio::time::Instant::now();
@@ -54,9 +54,9 @@ async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
 
         if sequence % 200 == 50 {
             let late = connect(small(&server)).await;
-            let mut reader = Reader::new(&late);
+            let mut reader = reader_of(&late);
             reader.follow(&late, revision).await;
-            assert_eq!(reader.snapshots, 1, "one is enough");
+            assert_eq!(reader.complete_snapshots, 1, "one is enough");
         }
 
         // Ends where each publisher has ten messages since its cache was cleared.
@@ -69,10 +69,11 @@ async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
 
     early.follow(&store, last).await;
     let late = connect(small(&server)).await;
-    let mut reader = Reader::new(&late);
+    let mut reader = reader_of(&late);
     reader.follow(&late, last).await;
-    assert_eq!(reader.index, early.index);
-    assert_eq!(reader.index.held(&publisher(3, 0)), 40);
+    assert_eq!(reader.replica, early.replica);
+    assert_eq!(reader.replica.holders(), early.replica.holders());
+    assert_eq!(reader.replica.key_count_of(&publisher(3, 0)), 40);
 
     let entries: u64 = server.ask(&["XLEN", "{test}:stream"]).await;
     assert!(entries < sequence, "{entries} of {sequence} are left");
@@ -107,10 +108,7 @@ async fn checkpoint_keeps_preceding_stream_unless_checkpoint_is_much_smaller() {
     let server = Server::start().await;
     let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
     let mut sequence = 0;
-    Reader::new(&store)
-        .step()
-        .await
-        .expect("the follower begins");
+    reader_of(&store).step().await.expect("the follower begins");
     // Returns the number of entries that the next checkpoint leaves.
     let mut checkpoint = async |blocks, is_cleared| {
         let before = meta(&server, "cp").await;
@@ -135,7 +133,7 @@ async fn checkpoint_keeps_preceding_stream_unless_checkpoint_is_much_smaller() {
 
     // The checkpoints of 0.2.0 need this key for it.
     let late = server.store().await;
-    Reader::new(&late).step().await.expect("it loads");
+    reader_of(&late).step().await.expect("it loads");
     assert!(server.ask::<i64>(&["TTL", "{test}:loading"]).await > 0);
 }
 
@@ -145,11 +143,11 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
     let server = Server::start().await;
     let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
     let first = append(&store, &one(&engine, 0)).await;
-    Reader::new(&store).follow(&store, first.revision).await;
+    reader_of(&store).follow(&store, first.revision).await;
     let proxy = Proxy::to(server.address()).await;
     let address = proxy.address();
     let cut_off = connect(options(Topology::Standalone { address })).await;
-    let mut reader = Reader::new(&cut_off);
+    let mut reader = reader_of(&cut_off);
     reader.follow(&cut_off, first.revision).await;
 
     proxy.swallow_answers();
@@ -165,7 +163,7 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
         .await;
 
     reader.follow(&cut_off, last).await;
-    assert_eq!(reader.index.held(&engine), 2_001);
+    assert_eq!(reader.replica.key_count_of(&engine), 2_001);
 }
 
 /// Without checkpoints the stream's growth is bounded. Nothing is trimmed; appends are refused,
@@ -208,10 +206,10 @@ async fn full_stream_refuses_appends_until_a_checkpoint() {
     .await;
     assert_eq!(next.outcomes[0].applied, 1);
 
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, next.revision).await;
     let blocks = usize::try_from(100 * (sequence + 1)).expect("few");
-    assert_eq!(reader.index.held(&engine), blocks);
+    assert_eq!(reader.replica.key_count_of(&engine), blocks);
 }
 
 /// A checkpoint of an ended epoch, or of a process that lost the lease, is not activated. The
@@ -220,7 +218,7 @@ async fn full_stream_refuses_appends_until_a_checkpoint() {
 async fn checkpoints_after_redis_rollback_match_the_restored_data() {
     let mut server = Server::start().await;
     let store = connect(small(&server)).await;
-    let (engine, mut reader) = (publisher(1, 0), Reader::new(&store));
+    let (engine, mut reader) = (publisher(1, 0), reader_of(&store));
     let first = append(&store, &one(&engine, 0)).await;
     reader.follow(&store, first.revision).await;
 
@@ -246,10 +244,11 @@ async fn checkpoints_after_redis_rollback_match_the_restored_data() {
 
     reader.follow(&store, last).await;
     let late = connect(small(&server)).await;
-    let mut fresh = Reader::new(&late);
+    let mut fresh = reader_of(&late);
     fresh.follow(&late, last).await;
-    assert_eq!(fresh.index, reader.index);
-    assert_eq!(fresh.index.held(&engine), 1 + 99 * 50);
+    assert_eq!(fresh.replica, reader.replica);
+    assert_eq!(fresh.replica.holders(), reader.replica.holders());
+    assert_eq!(fresh.replica.key_count_of(&engine), 1 + 99 * 50);
 }
 
 /// A checkpoint with a missing piece is not loaded, and the error says why.
@@ -258,7 +257,7 @@ async fn missing_checkpoint_piece_fails_the_load() {
     let server = Server::start().await;
     let store = connect(small(&server)).await;
     let engine = publisher(1, 0);
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     for sequence in 0..60 {
         let next = batch(vec![events(&engine, vec![message(sequence, 50)])]);
         let revision = append(&store, &next).await.revision;
@@ -275,9 +274,6 @@ async fn missing_checkpoint_piece_fails_the_load() {
     let mut options = small(&server);
     options.load_timeout = Duration::from_secs(2);
     let late = connect(options).await;
-    let error = Reader::new(&late)
-        .step()
-        .await
-        .expect_err("it is not whole");
+    let error = reader_of(&late).step().await.expect_err("it is not whole");
     assert!(error.to_string().contains("piece 1"), "{error}");
 }

@@ -6,7 +6,7 @@ use simulator::process::free_port;
 
 use crate::conformance::{On, set_up};
 use crate::make::{append, one, publisher};
-use crate::reader::{Reader, expect_failover};
+use crate::reader::{expect_failover, reader_of};
 use crate::support::{Server, connect, options};
 
 /// Slots per node.
@@ -76,9 +76,9 @@ async fn cluster_keeps_all_keys_of_a_prefix_on_one_node() {
             options.prefix = prefix.to_owned();
             let store = connect(options).await;
             let appended = append(&store, &one(&engine, 0)).await;
-            let mut reader = Reader::new(&store);
+            let mut reader = reader_of(&store);
             reader.follow(&store, appended.revision).await;
-            assert_eq!(reader.index.held(&engine), 1);
+            assert_eq!(reader.replica.key_count_of(&engine), 1);
         }
     }
 

@@ -9,7 +9,7 @@ use indexer_store_redis::FORMAT;
 
 use crate::make::{append, batch, events, message, publisher};
 use crate::negotiation::found;
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{Server, connect};
 
 type Words = Vec<Vec<u8>>;
@@ -44,13 +44,15 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         let (held, fingerprint) = found(&store, last).await;
         assert_eq!((held, fingerprint.is_some()), (60, format >= 3));
 
-        let mut reader = Reader::new(&store);
+        let mut reader = reader_of(&store);
         reader.follow(&store, last).await;
         let expected: &[u64] = if format >= 4 { &[2, 3] } else { &[] };
-        assert_eq!(reader.index.drains, expected, "format {format}");
+        let drained: Vec<u64> = reader.replica.drains().map(|drain| drain.id.0).collect();
+        assert_eq!(drained, expected, "format {format}");
 
         if format >= 4 {
-            assert_eq!(reader.index.leases, [1, 3].into());
+            let ingestors = reader.replica.leases().map(|lease| lease.term.ingestor.0);
+            assert_eq!(ingestors.collect::<Vec<_>>(), [1, 3]);
             let renewed = append(&store, &lease(1, 9, None, &[])).await;
             let leases = renewed.leases.expect("all leases").leases;
             let numbers = leases.iter().map(|lease| lease.term.number);
@@ -58,8 +60,8 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         }
 
         if format >= 5 {
-            assert_eq!(reader.index.held(&Outage::default().publisher), 7);
-            assert!(reader.index.asked.is_empty());
+            assert_eq!(reader.replica.key_count_of(&Outage::default().publisher), 7);
+            assert!(reader.replica.asked().is_empty());
         }
     }
 }
@@ -73,7 +75,7 @@ async fn write_newest_format() {
     let mut settings = server.options();
     settings.checkpoint.stream_bytes_min = 280;
     let store = connect(settings).await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
 
     let outage = Outage::default();
     append(&store, &outage.gap).await;

@@ -8,7 +8,7 @@ use proto_model::{Change, Revision};
 
 use crate::checkpoints::{meta, until};
 use crate::make::{append, batch, events, message, one, publisher};
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{PATIENCE, Server, connect};
 
 const BLOCKS_PER_MESSAGE: u64 = 2_000;
@@ -43,9 +43,9 @@ async fn publish(store: &RedisStore, sequences: Range<u64>, period: u64) -> Revi
 
 async fn blocks_at(server: &Server, revision: Revision) -> u64 {
     let store = connect(default_limit(server)).await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, revision).await;
-    reader.index.held(&publisher(1, 0)) as u64
+    reader.replica.key_count_of(&publisher(1, 0)) as u64
 }
 
 /// Waits until the limit on blocks is in `range`, and returns it.
@@ -100,7 +100,7 @@ async fn redis_that_restarts_full_recovers_without_a_scorer_and_loses_nothing() 
 async fn redis_that_other_data_fills_gets_a_checkpoint_before_one_is_due() {
     let server = Server::with(&["--maxmemory", "32mb"]).await;
     let store = connect(default_limit(&server)).await;
-    Reader::new(&store).step().await.expect("it follows");
+    reader_of(&store).step().await.expect("it follows");
     // jemalloc rounds this up to 28 MiB.
     server
         .ask::<u64>(&["SETRANGE", "other", "29300000", "x"])
@@ -118,7 +118,7 @@ async fn default_block_limit_follows_maxmemory_but_leaves_room_above_the_index()
     let server = Server::start().await;
     let store = connect(default_limit(&server)).await;
     let last = publish(&store, 0..40, 100).await;
-    Reader::new(&store).follow(&store, last).await;
+    reader_of(&store).follow(&store, last).await;
 
     for (maxmemory, expected) in [
         ("10mb", 100_000..100_001),
@@ -139,7 +139,7 @@ async fn default_block_limit_falls_at_once_when_redis_restarts_with_less_memory(
     settings.registration = 2 * PATIENCE;
     let store = connect(settings).await;
     let last = publish(&store, 0..1, 100).await;
-    Reader::new(&store).follow(&store, last).await;
+    reader_of(&store).follow(&store, last).await;
     limit_within(&server, 1_000_000..u64::MAX).await;
 
     server.ask::<()>(&["SAVE"]).await;
@@ -159,7 +159,7 @@ async fn checkpoint_deletes_the_pieces_that_earlier_writers_left_behind() {
         .ask::<()>(&["HSET", "{test}:meta", "cp_last", "3", "cp_due", "1"])
         .await;
 
-    Reader::new(&store).step().await.expect("it follows");
+    reader_of(&store).step().await.expect("it follows");
     until(&server, "cp", |number| number > 0).await;
 
     let pieces: Vec<String> = server.ask(&["KEYS", "*checkpoint*"]).await;
@@ -174,7 +174,7 @@ async fn failed_checkpoint_deletes_its_own_pieces_and_keeps_the_active_ones() {
     // No further checkpoint is tried within the test.
     settings.checkpoint.lease = 4 * PATIENCE;
     let store = connect(settings).await;
-    Reader::new(&store).step().await.expect("it follows");
+    reader_of(&store).step().await.expect("it follows");
     publish(&store, 0..1, 1).await;
     until(&server, "cp", |number| number > 0).await;
 
@@ -212,7 +212,7 @@ async fn writer_that_cannot_hold_the_index_asks_the_scorers_for_a_checkpoint() {
 
         // By its own settings no checkpoint is due, as with a scorer of 0.3.0.
         let scorer = server.store().await;
-        Reader::new(&scorer).step().await.expect("it follows");
+        reader_of(&scorer).step().await.expect("it follows");
         scorer
     };
     let (last, _scorer) = tokio::join!(publish(&writer, 0..15, 100), start_scorer);

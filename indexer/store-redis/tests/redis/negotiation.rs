@@ -9,7 +9,7 @@ use proto_model::{Fingerprint, Revision};
 use tokio::time::{Instant, sleep};
 
 use crate::make::{append, batch, events, message, one, publisher};
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{PATIENCE, Server, ask, connect};
 
 /// The script with which the last release opens the history. It runs it whenever `server` differs.
@@ -42,12 +42,12 @@ async fn store_blocks(store: &RedisStore, engine: u32, blocks: u64) -> Revision 
 
 /// What a new reader of this process finds of engine 1, and under which fingerprint.
 pub(crate) async fn found(store: &RedisStore, at: Revision) -> (usize, Option<Fingerprint>) {
-    let mut reader = Reader::new(store);
+    let mut reader = reader_of(store);
     reader.follow(store, at).await;
     loop {
         match reader.step().await {
             Ok(WatchItem::Heartbeat { fingerprint, .. }) => {
-                return (reader.index.held(&publisher(1, 0)), fingerprint);
+                return (reader.replica.key_count_of(&publisher(1, 0)), fingerprint);
             }
             Ok(_) => {}
             Err(_) => reader.resume(store),

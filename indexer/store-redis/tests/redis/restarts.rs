@@ -7,7 +7,7 @@ use indexer_store::{AppendError, IndexWriter, WatchError, WatchItem};
 use proto_model::{SequenceGap, Trust};
 
 use crate::make::{append, batch, one, publisher};
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{Server, connect};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -18,13 +18,13 @@ const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 async fn redis_restart_without_persistence_empties_the_index() {
     let mut server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     let mut last = append(&store, &one(&engine, 0)).await.revision;
     for sequence in 1..10 {
         last = append(&store, &one(&engine, sequence)).await.revision;
     }
     reader.follow(&store, last).await;
-    assert_eq!(reader.index.held(&engine), 10);
+    assert_eq!(reader.replica.key_count_of(&engine), 10);
 
     server.start_again().await;
     let lost = append(&store, &one(&engine, 10)).await;
@@ -39,9 +39,9 @@ async fn redis_restart_without_persistence_empties_the_index() {
     assert!(lost.revision > last);
 
     reader.follow(&store, lost.revision).await;
-    assert_eq!(reader.index.held(&engine), 0);
-    assert_eq!(reader.index.cursor(&engine), None);
-    assert_eq!(reader.snapshots, 2);
+    assert_eq!(reader.replica.key_count_of(&engine), 0);
+    assert_eq!(reader.replica.cursor(&engine), None);
+    assert_eq!(reader.complete_snapshots, 2);
 }
 
 /// The same without a restart: somebody deletes all keys.
@@ -49,7 +49,7 @@ async fn redis_restart_without_persistence_empties_the_index() {
 async fn flushall_empties_the_index() {
     let server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     let last = append(&store, &one(&engine, 0)).await.revision;
     reader.follow(&store, last).await;
 
@@ -58,7 +58,7 @@ async fn flushall_empties_the_index() {
 
     assert!(next.outcomes[0].gap.is_some());
     reader.follow(&store, next.revision).await;
-    assert_eq!(reader.index.held(&engine), 0);
+    assert_eq!(reader.replica.key_count_of(&engine), 0);
 }
 
 /// A Redis that lost its latest data has lost cursors and blocks together. A writer that does not
@@ -67,7 +67,7 @@ async fn flushall_empties_the_index() {
 async fn redis_rollback_reports_a_gap_that_a_replay_fills() {
     let mut server = Server::start().await;
     let (store, engine) = (server.store().await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     for sequence in 0..5 {
         append(&store, &one(&engine, sequence)).await;
     }
@@ -93,15 +93,15 @@ async fn redis_rollback_reports_a_gap_that_a_replay_fills() {
     );
     assert!(gap.revision > last);
     reader.follow(&store, gap.revision).await;
-    assert_eq!(reader.index.held(&engine), 5);
+    assert_eq!(reader.replica.key_count_of(&engine), 5);
 
     for sequence in 5..11 {
         let again = append(&store, &one(&engine, sequence)).await;
         assert_eq!(again.outcomes[0].applied, 1);
         reader.follow(&store, again.revision).await;
     }
-    assert_eq!(reader.index.held(&engine), 11);
-    let trust = reader.index.cursor(&engine).map(|cursor| cursor.trust);
+    assert_eq!(reader.replica.key_count_of(&engine), 11);
+    let trust = reader.replica.cursor(&engine).map(|cursor| cursor.trust);
     assert_eq!(trust, Some(Trust::Exact), "nothing was lost in the end");
 }
 
@@ -139,27 +139,30 @@ async fn writers_resend_exactly_the_batches_lost_in_a_redis_rollback() {
 async fn revalidation_lost_by_redis_is_repeated() {
     let mut server = Server::start().await;
     let store = server.store().await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     let outage = Outage::default();
 
     server.ask::<()>(&["SAVE"]).await;
     append(&store, &outage.gap).await;
     let answered = append(&store, &outage.answers[0]).await;
     reader.follow(&store, answered.revision).await;
-    assert_eq!(reader.index.asked, [22].into());
+    assert_eq!(reader.replica.asked(), [22]);
 
     server.start_again().await;
     let resumed = append(&store, &batch(Vec::new())).await;
     reader.follow(&store, resumed.revision).await;
-    assert_eq!(reader.index.asked, [3, 22].into());
+    assert_eq!(reader.replica.asked(), [3, 22]);
 
     for batch in outage.answers.iter().chain([&outage.turnover]) {
         let revision = append(&store, batch).await.revision;
         reader.follow(&store, revision).await;
     }
-    let cursor = reader.index.cursor(&outage.publisher).expect("it is known");
+    let cursor = reader
+        .replica
+        .cursor(&outage.publisher)
+        .expect("it is known");
     assert_eq!(cursor.trust, Trust::Partial);
-    assert_eq!(reader.index.held(&outage.publisher), 7);
+    assert_eq!(reader.replica.key_count_of(&outage.publisher), 7);
 }
 
 /// What was on the disk is there after a crash, in a new epoch.
@@ -167,7 +170,7 @@ async fn revalidation_lost_by_redis_is_repeated() {
 async fn redis_restart_with_aof_keeps_the_index() {
     let mut server = Server::with(&ALWAYS).await;
     let (store, engine) = (server.store().await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     for sequence in 0..10 {
         append(&store, &one(&engine, sequence)).await;
     }
@@ -176,13 +179,14 @@ async fn redis_restart_with_aof_keeps_the_index() {
     let next = append(&store, &one(&engine, 10)).await;
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     reader.follow(&store, next.revision).await;
-    assert_eq!(reader.index.held(&engine), 11);
+    assert_eq!(reader.replica.key_count_of(&engine), 11);
 
     // And so for a process that comes only now.
     let late = server.store().await;
-    let mut fresh = Reader::new(&late);
+    let mut fresh = reader_of(&late);
     fresh.follow(&late, next.revision).await;
-    assert_eq!(fresh.index, reader.index);
+    assert_eq!(fresh.replica, reader.replica);
+    assert_eq!(fresh.replica.holders(), reader.replica.holders());
     assert_eq!(fresh.at, Some(next.revision));
 }
 
@@ -194,7 +198,7 @@ async fn redis_outage_fails_appends_and_watches_until_it_ends() {
     options.append_timeout = Duration::from_secs(1);
     options.silence_max = Duration::from_millis(500);
     let (store, engine) = (connect(options).await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     let first = append(&store, &one(&engine, 0)).await;
     reader.follow(&store, first.revision).await;
 
@@ -215,5 +219,5 @@ async fn redis_outage_fails_appends_and_watches_until_it_ends() {
     let second = append(&store, &one(&engine, 1)).await;
     reader.resume(&store);
     reader.follow(&store, second.revision).await;
-    assert_eq!(reader.index.held(&engine), 2);
+    assert_eq!(reader.replica.key_count_of(&engine), 2);
 }

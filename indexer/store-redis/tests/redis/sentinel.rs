@@ -10,7 +10,7 @@ use simulator::process::free_port;
 use tempfile::TempDir;
 
 use crate::make::{append, one, publisher};
-use crate::reader::{Reader, expect_failover};
+use crate::reader::{expect_failover, reader_of};
 use crate::support::{PATIENCE, Process, Server, ask, binary, connect, options};
 
 /// A sentinel that watches one master.
@@ -115,7 +115,7 @@ async fn failover_to_up_to_date_replica_loses_nothing() {
     options.replicas_min = 1;
     let (store, engine) = (connect(options).await, publisher(1, 0));
 
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     let mut last = append(&store, &one(&engine, 0)).await.revision;
     for sequence in 1..10 {
         last = append(&store, &one(&engine, sequence)).await.revision;
@@ -132,7 +132,7 @@ async fn failover_to_up_to_date_replica_loses_nothing() {
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     assert!(next.revision.0 > last.0 + 1, "a new epoch began");
     reader.follow(&store, next.revision).await;
-    assert_eq!(reader.index.held(&engine), 11);
+    assert_eq!(reader.replica.key_count_of(&engine), 11);
 }
 
 /// A replica that lacks the tail takes over: the tail is asked for again.
@@ -142,7 +142,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
     let replica = replica_of(&master).await;
     let sentinel = Sentinel::of(&master).await;
     let (store, engine) = (connect(sentinel.options()).await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     for sequence in 0..5 {
         append(&store, &one(&engine, sequence)).await;
     }
@@ -164,7 +164,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
     }
     let last = last.expect("appended");
     reader.follow(&store, last).await;
-    assert_eq!(reader.index.held(&engine), 10);
+    assert_eq!(reader.replica.key_count_of(&engine), 10);
 
     master.kill();
     replica.signal("CONT");
@@ -185,7 +185,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
         end = append(&store, &one(&engine, sequence)).await.revision;
     }
     reader.follow(&store, end).await;
-    assert_eq!(reader.index.held(&engine), 11);
+    assert_eq!(reader.replica.key_count_of(&engine), 11);
 }
 
 async fn until_connected(
@@ -263,14 +263,14 @@ async fn idle_writer_resends_unreplicated_batches_after_failover() {
 
     sentinel.fail_over_to(&replica).await;
     let direct = replica.store().await;
-    Reader::new(&direct).until_held(&direct, &engine, 10).await;
+    reader_of(&direct).until_held(&direct, &engine, 10).await;
 
     let next = append(&store, &one(&engine, 10)).await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, next.revision).await;
-    let trust = reader.index.cursor(&engine).map(|cursor| cursor.trust);
+    let trust = reader.replica.cursor(&engine).map(|cursor| cursor.trust);
     assert_eq!(
-        (reader.index.held(&engine), trust),
+        (reader.replica.key_count_of(&engine), trust),
         (11, Some(Trust::Exact))
     );
 }
@@ -287,7 +287,7 @@ async fn master_is_trusted_without_sentinels_until_it_loses_a_replica() {
         master: "main".to_owned(),
     };
     let (store, engine) = (connect(options).await, publisher(1, 0));
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
 
     sentinel.process.signal("STOP");
     append(&store, &one(&engine, 0)).await;

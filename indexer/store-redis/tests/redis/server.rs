@@ -8,7 +8,7 @@ use indexer_store_redis::{ConnectError, Login, RedisSettings, RedisStore};
 use proto_model::{BlockKey, Command, RouteKind, RouteRecorded, Timestamp};
 
 use crate::make::{append, batch, events, message, one, publisher};
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{PATIENCE, Server, connect};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,10 +59,10 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
         ("min-replicas-to-write", "NOREPLICAS"),
     ] {
         server.ask::<()>(&["CONFIG", "SET", setting, "1"]).await;
-        let mut reader = Reader::new(&store);
+        let mut reader = reader_of(&store);
         let reason = reader.until_ended().await;
         assert!(reason.contains(refusal), "{reason}");
-        assert_eq!(reader.index.held(&engine), 1);
+        assert_eq!(reader.replica.key_count_of(&engine), 1);
 
         server.ask::<()>(&["CONFIG", "SET", setting, "0"]).await;
         reader.resume(&store);
@@ -75,7 +75,7 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
     let mut options = server.options();
     options.replicas_min = 1;
     let store = connect(options).await;
-    let reason = Reader::new(&store).until_ended().await;
+    let reason = reader_of(&store).until_ended().await;
     assert!(reason.contains("0 of the 1 replicas"), "{reason}");
 }
 
@@ -110,7 +110,7 @@ async fn documented_acl_is_sufficient() {
     options.checkpoint.stream_bytes_min = 1_000;
     options.checkpoint.piece_bytes = 100;
     let store = connect(options).await;
-    let (engine, mut reader) = (publisher(1, 0), Reader::new(&store));
+    let (engine, mut reader) = (publisher(1, 0), reader_of(&store));
 
     let route = Command::RouteRecorded(RouteRecorded {
         publisher: engine.clone(),
@@ -142,7 +142,7 @@ async fn documented_acl_is_sufficient() {
     written(2).await;
 
     assert_eq!(
-        reader.index.held(&engine),
+        reader.replica.key_count_of(&engine),
         801,
         "blocks and the route's key"
     );

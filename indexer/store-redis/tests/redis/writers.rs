@@ -9,7 +9,7 @@ use proto_model::{Command, Refusal};
 
 use crate::make::{append, batch, events, message, one, publisher};
 use crate::proxy::Proxy;
-use crate::reader::Reader;
+use crate::reader::reader_of;
 use crate::support::{Server, connect};
 
 /// Processes that deliver the same messages: each message is applied once, and
@@ -52,9 +52,9 @@ async fn two_writers_of_one_stream_apply_each_message_once() {
     assert!(revisions.windows(2).all(|pair| pair[0] < pair[1]));
 
     let store = server.store().await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, last).await;
-    assert_eq!(reader.index.held(&publisher(2, 0)), 200);
+    assert_eq!(reader.replica.key_count_of(&publisher(2, 0)), 200);
 }
 
 /// A writer that gets no reply appends its batch again. The batch is a duplicate, and the stream
@@ -90,9 +90,9 @@ async fn a_commit_whose_answer_is_lost_is_a_duplicate_when_repeated() {
         after - before
     );
 
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, again.revision).await;
-    assert_eq!(reader.index.held(&engine), 1_001);
+    assert_eq!(reader.replica.key_count_of(&engine), 1_001);
 }
 
 /// The limit on publishers holds for all writers together, and room made by one
@@ -138,10 +138,10 @@ async fn the_limit_on_publishers_holds_for_all_writers_together() {
 
     let taken = append(&store, &one(&publisher(9, 0), 0)).await;
     assert_eq!(taken.outcomes[0].refused, None);
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, taken.revision).await;
-    assert_eq!(reader.index.held(&publisher(9, 0)), 1);
-    assert_eq!(reader.index.cursor(&publisher(0, 0)), None);
+    assert_eq!(reader.replica.key_count_of(&publisher(9, 0)), 1);
+    assert_eq!(reader.replica.cursor(&publisher(0, 0)), None);
 }
 
 /// One rank can go while the others stay.
@@ -166,9 +166,9 @@ async fn removing_a_rank_keeps_the_other_ranks() {
     let next = append(&other, &one(&publisher(1, 2), 1)).await;
     assert_eq!(next.outcomes[0].applied, 1);
 
-    let mut reader = Reader::new(&other);
+    let mut reader = reader_of(&other);
     reader.follow(&other, next.revision).await;
-    let held = [0, 1, 2].map(|rank| reader.index.held(&publisher(1, rank)));
+    let held = [0, 1, 2].map(|rank| reader.replica.key_count_of(&publisher(1, rank)));
     assert_eq!(held, [1, 0, 2]);
 }
 
@@ -178,7 +178,7 @@ async fn closed_store_refuses_appends_and_ends_watches() {
     let server = Server::start().await;
     let store = server.store().await;
     let appended = append(&store, &one(&publisher(1, 0), 0)).await;
-    let mut reader = Reader::new(&store);
+    let mut reader = reader_of(&store);
     reader.follow(&store, appended.revision).await;
 
     Arc::clone(&store).close();

@@ -123,7 +123,7 @@ async fn read_all<S: IndexWatch>(
     while end.get().is_none_or(|end| reader.at < Some(*end)) {
         let before = reader.at;
         match reader.step().await {
-            Ok(()) => {}
+            Ok(_) => {}
             Err(error) if error.retryable() => reader.resume(&*store),
             Err(error) => panic!("a watch ended for good: {error}"),
         }

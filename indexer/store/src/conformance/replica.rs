@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use indexer_state::State;
 use proto_model::{
-    BlockKey, Delta, DrainId, DrainRecord, EngineHash, Holder, IngestorId, KeySpace, Learning,
-    Lease, Medium, Publisher, PublisherStatus, Question, Source,
+    BlockKey, Cursor, Delta, DrainId, DrainRecord, EngineHash, Holder, IngestorId, KeySpace,
+    Learning, Lease, Medium, Publisher, PublisherStatus, Question, Source,
 };
 
 /// What a publisher holds.
@@ -15,7 +15,7 @@ pub(super) type Held = BTreeSet<(Medium, BlockKey)>;
 /// The simplest possible replica. Two replicas are equal if a request would get the same answer
 /// from both. Holder numbers are not compared, because a store may assign them freely.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Replica {
+pub struct Replica {
     holders: BTreeMap<Holder, (Publisher, Source)>,
     ended: BTreeSet<Holder>,
     /// Shared with clones until it changes: a replica is cheap to keep.
@@ -54,13 +54,37 @@ impl Replica {
     }
 
     /// The blocks confirmed by events.
-    pub(super) fn blocks(&self, publisher: &Publisher) -> Arc<Held> {
+    pub fn blocks(&self, publisher: &Publisher) -> Arc<Held> {
         self.held_from(publisher, Source::Confirmed)
     }
 
     pub(super) fn held_from(&self, publisher: &Publisher, source: Source) -> Arc<Held> {
         let held = self.held.get(&(publisher.clone(), source));
         held.map(Arc::clone).unwrap_or_default()
+    }
+
+    /// The number of keys from events and from routes.
+    pub fn key_count(&self) -> usize {
+        self.held.values().map(|held| held.len()).sum()
+    }
+
+    /// The number of the publisher's keys from events and from routes.
+    pub fn key_count_of(&self, publisher: &Publisher) -> usize {
+        let own = self.held.iter().filter(|((of, _), _)| of == publisher);
+        own.map(|(_, held)| held.len()).sum()
+    }
+
+    /// The holder numbers, which `==` leaves out.
+    pub fn holders(&self) -> &BTreeMap<Holder, (Publisher, Source)> {
+        &self.holders
+    }
+
+    pub fn spaces(&self, publisher: &Publisher) -> Option<&BTreeSet<KeySpace>> {
+        self.spaces.get(publisher)
+    }
+
+    pub fn cursor(&self, publisher: &Publisher) -> Option<Cursor> {
+        self.status(publisher).map(|status| status.cursor)
     }
 
     pub(super) fn status(&self, publisher: &Publisher) -> Option<&PublisherStatus> {
@@ -71,16 +95,16 @@ impl Replica {
         self.status.values()
     }
 
-    pub(super) fn drains(&self) -> impl Iterator<Item = &DrainRecord> {
+    pub fn drains(&self) -> impl Iterator<Item = &DrainRecord> {
         self.drains.values()
     }
 
-    pub(super) fn leases(&self) -> impl Iterator<Item = &Lease> {
+    pub fn leases(&self) -> impl Iterator<Item = &Lease> {
         self.leases.values()
     }
 
     /// The parents that the open questions name.
-    pub(super) fn asked(&self) -> Vec<u64> {
+    pub fn asked(&self) -> Vec<u64> {
         self.questions.keys().map(|(_, parent)| parent.0).collect()
     }
 
@@ -103,7 +127,8 @@ impl Replica {
                 let name = (publisher.clone(), *source);
                 let taken = self.held.insert(name.clone(), Arc::default()).is_some();
                 assert!(!taken, "{publisher} has two {source:?} holders at a time");
-                self.holders.insert(*holder, name);
+                let before = self.holders.insert(*holder, name);
+                assert_eq!(before, None, "{holder:?} began twice");
             }
             Delta::HolderEnded { holder } => {
                 let publisher = self.holders.remove(holder);

@@ -79,7 +79,7 @@ pub async fn watch_from_a_future_revision_gets_a_snapshot_or_an_error(
     // A follower's snapshot may be older than the append.
     while reader.at < Some(revision) {
         match reader.step().await {
-            Ok(()) => assert_eq!(reader.snapshots, 1, "no snapshot came first"),
+            Ok(_) => assert_eq!(reader.snapshots, 1, "no snapshot came first"),
             Err(WatchError::WentBack { .. } | WatchError::Unavailable { .. }) => return,
             Err(error) => panic!("expected a snapshot, or its refusal: {error}"),
         }

@@ -7,7 +7,7 @@ use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, Wa
 use proto_model::Batch;
 
 use super::batch::stored;
-use super::reader::Reader;
+use super::reader::reader_of;
 
 const RING_BYTES: usize = 16 << 10;
 
@@ -29,7 +29,7 @@ async fn filled(ring_time: Duration) -> EmbeddedStore {
 #[tokio::test]
 async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
     let store = filled(Duration::ZERO).await;
-    let (mut reader, mut sequence) = (Reader::new(&store), 0);
+    let (mut reader, mut sequence) = (reader_of(&store), 0);
     let mut peak = 0;
 
     while reader.at != Some(store.revision()) {
@@ -51,7 +51,7 @@ async fn a_reader_that_is_a_little_faster_than_the_changes_catches_up() {
 #[tokio::test]
 async fn hung_reader_pins_bounded_history_and_does_not_affect_later_readers() {
     let store = filled(Duration::ZERO).await;
-    let mut hung = Reader::new(&store);
+    let mut hung = reader_of(&store);
     hung.step().await.expect("the snapshot begins");
     let first = store.revision();
 
@@ -61,7 +61,7 @@ async fn hung_reader_pins_bounded_history_and_does_not_affect_later_readers() {
     }
     assert!(store.stats().ring_bytes <= RING_BYTES as u64, "it is freed");
 
-    let mut later = Reader::new(&store);
+    let mut later = reader_of(&store);
     later.step().await.expect("the snapshot begins");
     let change = stored(21, 0, BLOCKS);
     let last = store.append(&change).await.expect("taken").revision;

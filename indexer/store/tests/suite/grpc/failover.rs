@@ -11,7 +11,7 @@ use super::batch::stored;
 use super::flood::Flood;
 use super::node::{Node, dead, embedded, metric};
 use super::proxy::{Mode, Proxy};
-use super::reader::Reader;
+use super::reader::reader_of;
 use super::writers::Follower;
 
 fn client(addresses: Vec<String>) -> RemoteStore {
@@ -33,7 +33,7 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
     let client = client(proxies.iter().map(|proxy| proxy.address.clone()).collect());
     let mut registry = Registry::default();
     client.register(&mut registry);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     let mut sequence = 0;
 
     for round in 0..12 {
@@ -56,9 +56,10 @@ async fn a_reader_over_failing_nodes_sees_every_change_once() {
     }
 
     assert_eq!(reader.snapshots, 1);
-    let mut fresh = Reader::new(store.as_ref());
+    let mut fresh = reader_of(store.as_ref());
     fresh.follow(store.as_ref(), store.revision()).await;
-    assert_eq!(reader.held, fresh.held);
+    assert_eq!(reader.replica, fresh.replica);
+    assert_eq!(reader.replica.holders(), fresh.replica.holders());
     let connects = "kvatlas_store_client_watch_connects_total{result=\"ok\"}";
     assert!(metric(&registry, connects) >= 10.0, "it moved every round");
 }
@@ -77,7 +78,7 @@ async fn watch_skips_dead_and_silent_nodes() {
 
     for _ in 0..6 {
         let client = client(vec![nobody.clone(), silent.address.clone(), node.address()]);
-        let mut reader = Reader::new(&client);
+        let mut reader = reader_of(&client);
         assert_eq!(reader.follow(&client, revision).await, 0);
     }
 }
@@ -94,7 +95,7 @@ async fn different_clients_begin_at_different_nodes() {
 
     for _ in 0..60 {
         let client = client(addresses.clone());
-        Reader::new(&client).step().await.expect("a first item");
+        reader_of(&client).step().await.expect("a first item");
     }
 
     for proxy in &proxies {
@@ -108,7 +109,7 @@ async fn watch_fails_over_from_a_draining_node() {
     let store = embedded();
     let nodes = [Node::of(&store).await, Node::of(&store).await];
     let client = client(nodes.iter().map(Node::address).collect());
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     let first = store
         .append(&stored(1, 0, 3))
         .await
@@ -139,7 +140,7 @@ async fn watch_ends_without_reachable_nodes_and_can_resume() {
     options.watch_patience = Duration::from_millis(200);
     let client = RemoteStore::connect(options).expect("valid");
 
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     let first = store
         .append(&stored(1, 0, 3))
         .await
@@ -173,7 +174,7 @@ async fn interrupted_snapshot_ends_the_watch_as_unavailable() {
     let node = Node::start(&writer, &endless, Default::default()).await;
     let proxy = Proxy::to(node.address, Mode::Pass).await;
     let client = client(vec![proxy.address.clone()]);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     for _ in 0..2 {
         reader.step().await.expect("the beginning, and a piece");
     }

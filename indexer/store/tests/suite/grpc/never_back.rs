@@ -15,7 +15,7 @@ use proto_model::{Batch, Revision};
 use super::batch::stored;
 use super::node::{Node, quick};
 use super::proxy::{Mode, Proxy};
-use super::reader::Reader;
+use super::reader::reader_of;
 
 /// A node's own copy of the history.
 struct Copy(WatchedState);
@@ -75,7 +75,7 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
 
     // Also a client that begins at the node that is behind gets to the other.
     to_behind.set(Mode::Cut);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     reader.follow(&client, at).await;
 
     to_ahead.set(Mode::Cut);
@@ -96,9 +96,10 @@ async fn a_node_that_is_behind_is_not_read_until_it_has_caught_up() {
     let beyond = apply(&[&behind], 10..12);
     reader.resume(&client);
     reader.follow(&client, beyond).await;
-    let mut fresh = Reader::new(behind.as_ref());
+    let mut fresh = reader_of(behind.as_ref());
     fresh.follow(behind.as_ref(), beyond).await;
-    assert_eq!(reader.held, fresh.held);
+    assert_eq!(reader.replica, fresh.replica);
+    assert_eq!(reader.replica.holders(), fresh.replica.holders());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,7 +108,7 @@ async fn an_older_snapshot_ends_the_watch_with_both_revisions() {
     let (_node, proxy) = node(&restored).await;
     let older = apply(&[&restored], 0..3);
     let (client, ahead) = (client(&[&proxy]), Revision(older.0 + 5));
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     reader.at = Some(ahead);
 
     reader.resume(&client);
@@ -160,7 +161,7 @@ async fn watch_of_a_new_history_restarts_with_a_snapshot() {
 
     let client = client(&[&to_old, &to_new]);
     to_new.set(Mode::Cut);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     reader.follow(&client, at).await;
 
     // The old history is gone with its node; all that is in reach is the new one.
@@ -179,12 +180,5 @@ async fn watch_of_a_new_history_restarts_with_a_snapshot() {
     reader.resume(&client);
     reader.follow(&client, new.0.revision()).await;
     assert_eq!(reader.snapshots, 2);
-    assert_eq!(
-        reader
-            .held
-            .values()
-            .map(|blocks| blocks.len())
-            .sum::<usize>(),
-        4
-    );
+    assert_eq!(reader.replica.key_count(), 4);
 }

@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 use super::batch::stored;
 use super::flood::Flood;
 use super::node::{Node, PATIENCE, embedded, remote};
-use super::reader::Reader;
+use super::reader::reader_of;
 use super::writers::Follower;
 
 async fn node(flood: &Arc<Flood>, slow_after: Duration) -> Node {
@@ -58,7 +58,7 @@ async fn a_slow_watcher_is_cut_off_and_others_go_on() {
     let node = node(&flood, Duration::from_secs(1)).await;
     let mut slow = narrow(&node).await;
     let client = remote(&[node.address()]);
-    let mut other = Reader::new(&client);
+    let mut other = reader_of(&client);
     assert_eq!(other.follow(&client, flood.last()).await, 0);
 
     let waiting = async {
@@ -97,7 +97,7 @@ async fn idle_watcher_is_not_disconnected_as_slow() {
     // Far longer than a heartbeat takes to be read, also on a busy machine.
     let node = node(&flood, Duration::from_secs(2)).await;
     let client = remote(&[node.address()]);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     reader.follow(&client, flood.last()).await;
 
     // Heartbeats only, for longer than the limit.
@@ -116,7 +116,7 @@ async fn slow_reader_resumes_without_a_snapshot_after_being_cut_off() {
     let flood = Flood::of(600);
     let node = node(&flood, Duration::from_secs(1)).await;
     let client = remote(&[node.address()]);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     reader.follow(&client, Revision(1)).await;
     until_cut_off(&node).await;
     assert_eq!(reader.follow(&client, flood.last()).await, 0);
@@ -136,14 +136,14 @@ async fn watches_have_a_limit() {
     let mut options = RemoteSettings::new(vec![node.address()]);
     options.watch_patience = Duration::from_millis(100);
     let client = RemoteStore::connect(options).expect("valid");
-    let error = Reader::new(&client).step().await.expect_err("no place");
+    let error = reader_of(&client).step().await.expect_err("no place");
     assert!(
         error.retryable() && error.to_string().contains("open already"),
         "{error}"
     );
 
     drop(first);
-    let reading = async { while Reader::new(&client).step().await.is_err() {} };
+    let reading = async { while reader_of(&client).step().await.is_err() {} };
     timeout(PATIENCE, reading)
         .await
         .expect("the place is free again");
@@ -154,7 +154,7 @@ async fn large_revision_is_reassembled_up_to_the_client_limit() {
     let store = embedded();
     let node = Node::of(&store).await;
     let client = remote(&[node.address()]);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     let before = store
         .append(&stored(1, 0, 1))
         .await
@@ -170,14 +170,7 @@ async fn large_revision_is_reassembled_up_to_the_client_limit() {
         .revision;
 
     assert_eq!(reader.follow(&client, large).await, 0);
-    assert_eq!(
-        reader
-            .held
-            .values()
-            .map(|blocks| blocks.len())
-            .sum::<usize>(),
-        300_001
-    );
+    assert_eq!(reader.replica.key_count(), 300_001);
     let sent = node.metric("kvatlas_store_server_watch_messages_total") - sent;
     assert!(sent >= 8.0, "{sent} messages");
 
@@ -185,8 +178,8 @@ async fn large_revision_is_reassembled_up_to_the_client_limit() {
     options.revision_bytes_max = 1 << 20;
     options.watch_patience = Duration::from_millis(200);
     let small = RemoteStore::connect(options).expect("valid");
-    let mut bounded = Reader::new(&small);
-    (bounded.at, bounded.furthest) = (Some(before), Some(before));
+    let mut bounded = reader_of(&small);
+    bounded.at = Some(before);
     bounded.resume(&small);
 
     let error = loop {

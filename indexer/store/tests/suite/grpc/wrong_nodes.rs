@@ -13,7 +13,7 @@ use tonic::transport::server::TcpIncoming;
 use super::batch::stored;
 use super::node::{Node, PATIENCE, dead, embedded, remote};
 use super::proxy::{Mode, Proxy};
-use super::reader::Reader;
+use super::reader::reader_of;
 use super::writers::Follower;
 
 async fn follower_of(leader: &str) -> Node {
@@ -83,7 +83,7 @@ async fn watch_leaves_a_node_that_is_no_member() {
     let (_held, configured) = dead();
     let client = remote(&[configured]);
     client.learn_members(None, vec![node.address()]);
-    let mut reader = Reader::new(&client);
+    let mut reader = reader_of(&client);
     while reader.at.is_none() {
         reader.step().await.expect("a snapshot");
     }
