@@ -1,4 +1,4 @@
-//! Makes all cargo commands compile third-party crates with the same features. It has no code.
+//! Makes all cargo commands compile third-party crates with the same features.
 //!
 //! Cargo unifies features only among the packages that a command selects. So `cargo test -p CRATE`
 //! would compile tokio, tonic and all that imports them once more for each crate. This crate's
@@ -6,3 +6,9 @@
 //! *workspace hack*. The architecture test says when the manifest lacks one.
 //!
 //! The sync cores import this crate only in tests, because they have no runtime.
+//!
+//! The only code is the module `testing`. It is here because the tests of all layers have the
+//! feature `tests`, and no shipped program does.
+
+#[cfg(feature = "tests")]
+pub mod testing;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_features::testing::eventually;
 use common_live::{
     ExchangeEvent, LiveViewHub, LiveViewMember, PickerExchange, ScorerAddresses, ScorerLinkState,
     ScorerStream, StatusSections,
@@ -15,16 +16,13 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use proto_api::v1;
 use proto_api::v1::live_view_server::{LiveView, LiveViewServer};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 const GROUP: u64 = 7;
-
-/// Nothing here takes this long unless it is broken.
-const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Scorer {
@@ -73,17 +71,6 @@ fn member(host: &str, scorers: &[&Scorer]) -> LiveViewMember {
     let stop = CancellationToken::new();
     let addresses = ScorerAddresses::follow(&names, ClientTls::default(), None, stop);
     LiveViewMember::start(host.to_owned(), None, Some(addresses))
-}
-
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let waiting = async {
-        while !holds() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(LIMIT, waiting)
-        .await
-        .unwrap_or_else(|_| panic!("no {what}"));
 }
 
 /// A picker whose part is a counter, which it raises all the time.

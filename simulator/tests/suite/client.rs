@@ -118,12 +118,3 @@ pub(crate) fn cached(answer: &Value) -> u64 {
     let details = &answer["usage"]["prompt_tokens_details"];
     details["cached_tokens"].as_u64().unwrap()
 }
-
-/// Waits for a condition that must come true.
-pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + LIMIT;
-    while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use common_features::testing::eventually;
 use serde_json::json;
 use zeromq::{DealerSocket, Endpoint, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
@@ -143,7 +144,7 @@ async fn publisher_reconnects_to_a_restarted_subscriber() {
     engine.subscribed().await;
 
     first.close().await;
-    crate::client::until("the end is noticed", || !engine.stats().subscribed).await;
+    eventually("the end is noticed", || !engine.stats().subscribed).await;
     post(engine.address(), PATH, &chat(LONG, 1)).await;
 
     let (mut second, _) = subscriber(&address).await;

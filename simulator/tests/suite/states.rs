@@ -1,11 +1,12 @@
 //! An engine whose server answers while its core does not compute.
 
+use common_features::testing::eventually;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use serde_json::json;
 use simulator::{EngineSim, SimConfig};
 
-use crate::client::{cached, chat, get, newest, post, put_faults, send, text, until};
+use crate::client::{cached, chat, get, newest, post, put_faults, send, text};
 
 const PATH: &str = "/v1/chat/completions";
 
@@ -29,7 +30,7 @@ async fn a_pause_and_sleep_hold_requests_and_clear_the_cache() {
 
         send(at, "POST", halt, "").await;
         let asked = tokio::spawn(async move { post(at, PATH, &body).await });
-        until("the request arrives", || engine.stats().requests == 2).await;
+        eventually("the request arrives", || engine.stats().requests == 2).await;
 
         assert_eq!(get(at, "/is_paused").await, r#"{"is_paused":true}"#);
         assert_eq!(health(&engine).await, StatusCode::OK);
@@ -104,7 +105,7 @@ async fn metrics_say_idle_until_the_first_step_has_ended() {
     let at = engine.address();
 
     let asked = tokio::spawn(async move { post(at, PATH, &chat("hi", 2)).await });
-    until("the step begins", || engine.stats().running == 1).await;
+    eventually("the step begins", || engine.stats().running == 1).await;
 
     assert_eq!(metric(&engine, "num_requests_running").await, 0.0);
     assert_eq!(metric(&engine, "prompt_tokens_total").await, 0.0);

@@ -1,11 +1,12 @@
 //! Server-sent events, many at once, and clients that go away.
 
+use common_features::testing::eventually;
 use http_body_util::BodyExt;
 use hyper::Response;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 
-use crate::client::{LIMIT, chat, put_faults, send, start, text, until};
+use crate::client::{LIMIT, chat, put_faults, send, start, text};
 
 fn streaming(text: &str, max_tokens: usize) -> String {
     let mut body = chat(text, max_tokens);
@@ -89,12 +90,12 @@ async fn client_disconnect_frees_its_blocks() {
     assert_eq!(engine.stats().running, 1);
 
     drop(response);
-    until("the request is given up", || {
+    eventually("the request is given up", || {
         let stats = engine.stats();
         stats.running == 0 && stats.kv_usage == 0.0
     })
     .await;
-    until("it is remembered", || !engine.truth("r-1").is_empty()).await;
+    eventually("it is remembered", || !engine.truth("r-1").is_empty()).await;
     assert!(!engine.truth("r-1")[0].complete);
 }
 

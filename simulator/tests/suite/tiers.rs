@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use common_features::testing::eventually;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use simulator::{EngineSim, EventsEndpoint, SecondaryTiersConfig, SimConfig};
 
-use crate::client::{cached, get, newest, post, send, until};
+use crate::client::{cached, get, newest, post, send};
 use crate::events::replay;
 
 const PATH: &str = "/v1/completions";
@@ -191,12 +192,12 @@ async fn pending_p2p_fetch_blocks_no_other_request_and_ends_on_disconnect() {
     let at = engine.address();
     let named = body((100, 70), 1, engine.p2p_address());
     let waiting = tokio::spawn(async move { post(at, PATH, &named).await });
-    until("the request waits", || engine.stats().waiting == 1).await;
+    eventually("the request waits", || engine.stats().waiting == 1).await;
 
     let (status, _) = post(at, PATH, &body((100, 70), 1, None)).await;
     assert!(status.is_success() && !waiting.is_finished());
 
     waiting.abort();
-    until("the request ends", || engine.stats().waiting == 0).await;
+    eventually("the request ends", || engine.stats().waiting == 0).await;
     assert_eq!(engine.stats().generated_tokens, 1);
 }

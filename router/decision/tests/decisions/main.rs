@@ -32,18 +32,10 @@ mod tracking;
 use std::future::Future;
 use std::time::Duration;
 
+use common_features::testing::eventually;
+
 /// Nothing here takes this long unless it is broken.
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// Waits for a condition.
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    within(what, async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-}
 
 /// Waits for something to end.
 async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {

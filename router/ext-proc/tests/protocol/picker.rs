@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use common_features::testing::eventually;
 use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_client::ExternalProcessorClient;
 use envoy_types::pb::envoy::service::ext_proc::v3::{ProcessingRequest, ProcessingResponse};
 use futures::future::BoxFuture;
@@ -17,7 +18,7 @@ use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -317,14 +318,8 @@ impl Call {
     }
 }
 
-/// Waits for a condition, as long as it takes.
-pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.expect("the condition");
+pub(crate) async fn until(condition: impl FnMut() -> bool) {
+    eventually("the condition", condition).await;
 }
 
 /// The body of the last request that was asked about.

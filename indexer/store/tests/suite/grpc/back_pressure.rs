@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use common_features::testing::eventually;
 use proto_api::v1::store_client::StoreClient;
 use proto_api::{AppendRequest, StoreFailure};
 use tokio::sync::Semaphore;
@@ -67,17 +68,6 @@ fn append(
     })
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(PATIENCE, waiting)
-        .await
-        .unwrap_or_else(|_| panic!("never: {what}"));
-}
-
 #[tokio::test]
 async fn appends_queue_at_concurrency_limit_and_are_refused_when_queue_is_full() {
     let limits = StoreServiceSettings {
@@ -88,7 +78,7 @@ async fn appends_queue_at_concurrency_limit_and_are_refused_when_queue_is_full()
     let gate = gate(limits).await;
 
     let under_way = [append(&gate.client, 0), append(&gate.client, 1)];
-    until("two are under way", || {
+    eventually("two are under way", || {
         gate.entered.load(Ordering::Relaxed) == 2
     })
     .await;
@@ -98,7 +88,7 @@ async fn appends_queue_at_concurrency_limit_and_are_refused_when_queue_is_full()
         .map(|sequence| append(&gate.client, sequence))
         .collect();
     let busy = "kvatlas_store_server_appends_total{result=\"busy\"}";
-    until("two are refused", || gate.node.metric(busy) == 2.0).await;
+    eventually("two are refused", || gate.node.metric(busy) == 2.0).await;
     assert_eq!(gate.entered.load(Ordering::Relaxed), 2);
 
     gate.gate.add_permits(3);
@@ -139,7 +129,7 @@ async fn client_deadline_fails_the_call_but_the_append_completes() {
         "{status}"
     );
 
-    until("the append began", || {
+    eventually("the append began", || {
         gate.entered.load(Ordering::Relaxed) == 1
     })
     .await;
@@ -151,7 +141,7 @@ async fn client_deadline_fails_the_call_but_the_append_completes() {
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
 
     gate.gate.add_permits(2);
-    until("it is done", || gate.store.stats().batches == 1).await;
+    eventually("it is done", || gate.store.stats().batches == 1).await;
     let taken = async { while append(&gate.client, 1).await.expect("runs").is_err() {} };
     timeout(PATIENCE, taken)
         .await
@@ -180,7 +170,7 @@ async fn server_append_deadline_returns_unavailable() {
 async fn draining_server_finishes_in_flight_appends_and_refuses_new_ones() {
     let gate = gate(StoreServiceSettings::default()).await;
     let under_way = append(&gate.client, 0);
-    until("it is under way", || {
+    eventually("it is under way", || {
         gate.entered.load(Ordering::Relaxed) == 1
     })
     .await;
