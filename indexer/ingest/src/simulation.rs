@@ -22,38 +22,13 @@ mod request;
 mod scorer;
 mod store;
 
+pub(crate) use common_features::testing::Random;
 use proto_model::{Endpoint, Publisher, Rank};
 
 use self::network::address_of;
 
 /// The messages of a warm engine before anybody listens.
 const WARM_MESSAGES: usize = 30;
-
-/// The SplitMix64 generator.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((z ^ z >> 31) % bound as u64).expect("below a usize")
-    }
-
-    fn chance(&mut self, percent: usize) -> bool {
-        self.below(100) < percent
-    }
-
-    pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())].clone()
-    }
-
-    /// Another generator, whose use does not change this one's numbers.
-    fn fork(&mut self) -> Self {
-        Self(self.below(usize::MAX) as u64)
-    }
-}
 
 fn publisher(engine: usize) -> Publisher {
     let address = address_of(engine).to_string();

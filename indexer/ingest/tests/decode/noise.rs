@@ -1,25 +1,18 @@
 //! Corrupts engines' messages at random, from a seed.
 
+use common_features::testing::Random;
 use rmpv::Value;
 
-/// A stream of choices, the same for the same seed (SplitMix64).
-pub(crate) struct Noise(u64);
+/// A stream of choices, the same for the same seed.
+pub(crate) struct Noise(Random);
 
 impl Noise {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        Self(Random(seed))
     }
 
     pub(crate) fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.next() >> 33).unwrap() % end
+        usize::try_from(self.0.number() >> 33).unwrap() % end
     }
 
     /// The payload with a few bytes set, added, taken out, or copied from `other`.
@@ -32,7 +25,7 @@ impl Noise {
             let markers =
                 b"\xc0\xc1\xc4\xcc\xcd\xce\xcf\xd0\xd3\xdc\xdd\xde\xdf\x90\x80\xa0\xcb\xca\xc7\xd4";
             match self.below(8) {
-                0 if at < bytes.len() => bytes[at] = self.next().to_le_bytes()[0],
+                0 if at < bytes.len() => bytes[at] = self.0.number().to_le_bytes()[0],
                 1 if at < bytes.len() => bytes[at] = bytes[at].wrapping_add(1),
                 2 if at < bytes.len() => bytes[at] = markers[self.below(markers.len())],
                 3 if at < bytes.len() => drop(bytes.remove(at)),

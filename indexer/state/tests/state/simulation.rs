@@ -17,31 +17,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use common_features::testing::Random;
 use indexer_state::{State, StateLimits};
 use proto_model::*;
 
 use crate::support::*;
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ z >> 31
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound as u64).expect("below a usize")
-    }
-
-    fn percent(&mut self, chance: u64) -> bool {
-        self.next() % 100 < chance
-    }
-}
 
 /// A message and the life that it belongs to.
 type Sent = (u64, Message);
@@ -99,7 +79,7 @@ impl Engine {
     }
 
     fn step(&mut self, random: &mut Random) -> Sent {
-        self.clock += 1_000 + random.next() % 100_000;
+        self.clock += 1_000 + random.number() % 100_000;
         let change = match random.below(20) {
             0 => {
                 self.copies.clear();
@@ -112,14 +92,14 @@ impl Engine {
             8..10 if !self.copies.is_empty() => self.store_again(random),
             _ => self.store(random),
         };
-        self.send(vec![change], random.percent(5))
+        self.send(vec![change], random.chance(5))
     }
 
     fn store(&mut self, random: &mut Random) -> Change {
         let parent = match self.copies.len() {
             0 => None,
             count => random
-                .percent(70)
+                .chance(70)
                 .then(|| self.copies[random.below(count)].clone()),
         };
         let mut chain = parent
@@ -170,7 +150,7 @@ impl Engine {
 
     fn restart(&mut self, random: &mut Random) -> Sent {
         self.life += 1;
-        self.clock += 3_000_000 + random.next() % 60_000_000;
+        self.clock += 3_000_000 + random.number() % 60_000_000;
         (self.sequence, self.next_hash) = (0, 0);
         self.copies.clear();
         self.buffer.clear();
@@ -259,9 +239,9 @@ impl World {
         }
     }
 
-    fn step(&mut self, loss: u64) {
+    fn step(&mut self, loss: usize) {
         let at = self.random.below(self.engines.len());
-        if self.random.percent(2) {
+        if self.random.chance(2) {
             let (life, first) = self.engines[at].restart(&mut self.random);
             if !self.engines[at].with_stream {
                 self.deliver(at, life, vec![first.clone()]);
@@ -276,12 +256,12 @@ impl World {
         self.receive(writer, from);
     }
 
-    fn send(&mut self, at: usize, sent: Sent, loss: u64) {
+    fn send(&mut self, at: usize, sent: Sent, loss: usize) {
         for way in &mut self.ways {
-            if !self.random.percent(loss) {
+            if !self.random.chance(loss) {
                 way[at].push_back(sent.clone());
             }
-            if self.random.percent(loss) {
+            if self.random.chance(loss) {
                 way[at].push_back(sent.clone());
             }
         }
@@ -370,7 +350,7 @@ fn two_lossless_writers_give_the_same_state_as_one() {
 
         for _ in 0..300 {
             let at = world.random.below(3);
-            let restarts = world.random.percent(2);
+            let restarts = world.random.chance(2);
             let (engine, random) = (&mut world.engines[at], &mut world.random);
             let message = match restarts {
                 true => engine.restart(random),
