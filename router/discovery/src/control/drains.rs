@@ -69,7 +69,7 @@ impl PoolControl {
 
         let state = self.shared.state();
         let all = state.list();
-        let sighted = targets.map(|target| DrainObservation {
+        let observed = targets.map(|target| DrainObservation {
             sighting: state.sighting(target, &all, is_current),
             endpoints: reaching(target, &all).cloned().collect(),
         });
