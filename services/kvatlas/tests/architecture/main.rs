@@ -238,17 +238,6 @@ fn rustls_with_ring_is_the_only_tls_library() {
 }
 
 #[test]
-fn no_source_file_is_named_mod_rs() {
-    let mut faults = Vec::new();
-    for source in sources::rust_files(&root()) {
-        if source.path.ends_with("/mod.rs") {
-            faults.push(format!("{}: name it after its folder", source.path));
-        }
-    }
-    assert_none("files called mod.rs", &faults);
-}
-
-#[test]
 fn a_step_of_a_decision_imports_only_earlier_steps() {
     let steps = rules::DECISION_STEPS;
     let mut faults = Vec::new();

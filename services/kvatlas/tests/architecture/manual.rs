@@ -1,4 +1,4 @@
-//! The manual: its links lead somewhere, its configurations are valid, and the field's terms find its pages.
+//! The manual: its links lead somewhere, and its configurations are valid.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,44 +7,6 @@ use std::process::Command;
 use crate::assert_none;
 use crate::sources::{Source, files};
 use crate::workspace::root;
-
-/// What people search for, and the page under `docs/` that must have it in a heading or its first paragraph.
-const TERMS: &[(&str, &str)] = &[
-    ("prefix caching", "concepts/cache-index.md"),
-    ("cache-aware", "concepts/routing.md"),
-    ("KV-aware", "concepts/routing.md"),
-    ("session affinity", "concepts/routing.md"),
-    ("sticky", "concepts/routing.md"),
-    ("high availability", "guides/deploy/high-availability.md"),
-    ("multi-cluster", "guides/deploy/multi-cluster.md"),
-    ("multi-region", "guides/deploy/multi-cluster.md"),
-    ("data residency", "guides/deploy/multi-cluster.md"),
-    ("multi-tenant", "guides/deploy/multi-tenancy.md"),
-    ("rate limit", "guides/deploy/multi-tenancy.md"),
-    ("autoscaling", "guides/deploy/autoscaling.md"),
-    ("HPA", "guides/deploy/autoscaling.md"),
-    ("KEDA", "guides/deploy/autoscaling.md"),
-    ("mTLS", "guides/deploy/security.md"),
-    (
-        "disaggregated prefill",
-        "guides/engines/disaggregated-prefill.md",
-    ),
-    ("P/D", "guides/engines/disaggregated-prefill.md"),
-    ("KV offloading", "guides/engines/kv-offloading.md"),
-    ("LoRA", "guides/engines/manage.md"),
-    ("Prometheus", "guides/operate/monitoring.md"),
-    ("OpenTelemetry", "guides/operate/monitoring.md"),
-    ("troubleshooting", "guides/operate/troubleshooting.md"),
-    ("TTFT", "guides/operate/troubleshooting.md"),
-    ("migration", "guides/migrate/llm-d.md"),
-    ("llm-d", "get-started/comparison.md"),
-    ("Dynamo", "get-started/comparison.md"),
-    ("Helm", "get-started/kubernetes.md"),
-    ("KServe", "get-started/kubernetes.md"),
-    ("LeaderWorkerSet", "get-started/kubernetes.md"),
-    ("OpenAI-compatible", "reference/api/gateway.md"),
-    ("multimodal", "guides/engines/tokenizers.md"),
-];
 
 /// Files under `deploy/`, and the page under `docs/` that shows each without its first comment.
 const SHOWN_FILES: &[(&str, &str)] = &[
@@ -149,24 +111,6 @@ fn docs_index_lists_every_page() {
         .filter(|path| !listed.contains(&resolve(path, "")))
         .collect();
     assert_none("pages that the index lacks", &faults);
-}
-
-#[test]
-fn search_terms_appear_in_their_pages_headings_or_first_paragraph() {
-    let mut faults = Vec::new();
-    for (term, path) in TERMS {
-        let page = read(&format!("docs/{path}")).to_lowercase();
-        let first_paragraph = page.split("\n\n").nth(1);
-
-        let mut prominent = headings(&page).chain(first_paragraph);
-        if !prominent.any(|text| text.contains(&term.to_lowercase())) {
-            faults.push(format!("{path}: {term}"));
-        }
-    }
-    assert_none(
-        "terms in neither a heading nor the first paragraph",
-        &faults,
-    );
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "groups",
             "parked",
             "block_sizes",
-            "healing_state",
+            "learning_state",
             "deltas",
             "publisher",
             "shared_publisher",
@@ -66,7 +66,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "spaces",
             "parking",
             "layout",
-            "healing",
+            "learning",
             "drains",
             "leases",
             "state",
@@ -325,7 +325,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     },
     ModuleOrder {
         folder: "scorer/server/src/scoring/answer",
-        modules: &["matched", "row", "shared_names"],
+        modules: &["matched", "scored_endpoint", "shared_names"],
     },
     ModuleOrder {
         folder: "scorer/server/src/engine_tokens",
