@@ -34,7 +34,7 @@
 //!  tiers                        keeps offload tiers apart
 //!  spaces, parking              which key spaces and parked copies a publisher keeps
 //!  layout                       groups with other block sizes, and partial blocks
-//!  learning                      recovery from missed events
+//!  learning                     recovery from missed events
 //!  drains                       which endpoints operators have drained
 //!  leases                       which publishers each ingestor hears
 //!  state                        all publishers, and every command

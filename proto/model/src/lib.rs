@@ -5,8 +5,8 @@
 //! imports none of them.
 //!
 //! An *endpoint* is one engine that requests can be routed to. A *publisher* is one of its KV event
-//! streams, one for each data-parallel rank. An *incarnation* is a publisher's run between two
-//! restarts. A *medium* is a cache tier, such as GPU or CPU memory. A *membership* is an index
+//! streams, one for each data-parallel rank. An *incarnation* is a publisher's run until a restart
+//! or reset. A *medium* is a cache tier, such as GPU or CPU memory. A *membership* is an index
 //! entry: one block that one publisher holds on one medium.
 
 mod compat;

@@ -1,5 +1,5 @@
-//! Applies the store's deltas to the prefix index. There is one writer, and readers take no lock,
-//! so they may see each of its atomic stores at any time.
+//! Applies the store's deltas to the prefix index. There is one writer, and readers do not lock the
+//! blocks, so they may see each of its atomic stores at any time.
 //!
 //! Below, a block's *set* lists the holders that have the block. A *group* is eight adjacent
 //! blocks, with a checksum of their keys (its *sum*) and, if their sets are equal, a *common set*.

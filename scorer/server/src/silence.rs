@@ -33,6 +33,9 @@ const ASSUMED_BLOCK_SIZE: u32 = 128;
 const PROMPTS_MIN: u64 = 4;
 const TOKENS_MIN: u64 = 512;
 
+/// A silence that lasts for so many further prompts hides evictions too.
+const EVICTING_PROMPTS_MIN: u64 = 16;
+
 /// Scrapes of a busy engine can fail, and that must not begin its check anew.
 const READING_GAP_MAX: Duration = Duration::from_secs(60);
 
@@ -148,7 +151,8 @@ impl SilenceCheck {
                 let verdict = UnreportedBlocksVerdict {
                     index: IndexDuringSilence {
                         cursor: *cursor,
-                        had_blocks: silence.engine.has_blocks,
+                        has_missed_evictions: silence.engine.has_blocks
+                            && reading.counters.prompts >= evidence.prompts + EVICTING_PROMPTS_MIN,
                     },
                     evidence,
                 };
@@ -169,7 +173,8 @@ impl UnreportedBlocksEvidence {
 
 impl SilentPeriod {
     fn begin(engine: IndexedEngine) -> Self {
-        let is_from_start = engine.ranks.iter().all(|(_, cursor)| cursor.next == 0);
+        let is_from_start =
+            engine.is_exactly_empty() && engine.ranks.iter().all(|(_, cursor)| cursor.next == 0);
         Self {
             engine,
             began_at: Instant::now(),
@@ -256,7 +261,7 @@ impl IndexedEngine {
             engine.has_blocks |= held.any(|blocks| blocks > 0);
         }
 
-        let assumed = reading.block_size.max(ASSUMED_BLOCK_SIZE);
+        let assumed = reading.block_size.saturating_mul(4).max(ASSUMED_BLOCK_SIZE);
         engine.block_size.get_or_insert(assumed);
         if UpperBoundEngines::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address))
         {

@@ -9,7 +9,7 @@
 //! [`DEATHS_MAX`] deaths end the body's attempts. A success clears them, and so does [`REMEMBERED_FOR`].
 //!
 //! A death also fails the engine's other requests, whose retries may follow the fatal one from engine to
-//! engine. So an engine gets only one last attempt at a time, and a body makes only one.
+//! engine. So a gateway makes only one last attempt at a time for each engine, and for each body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub struct AllowedAttempt {
     /// The engines that have answered a health check since `began_at`.
     proven_alive: Vec<EngineId>,
     /// Its key in [`FatalRequests::last_attempts`].
-    last_attempt_at: Option<EngineId>,
+    last_attempt_engine: Option<EngineId>,
 }
 
 /// For the other gateways.
@@ -112,7 +112,7 @@ impl FatalRequests {
             body,
             began_at: Instant::now(),
             proven_alive: Vec::new(),
-            last_attempt_at: None,
+            last_attempt_engine: None,
         };
 
         let has_failed = self.bodies.lock().contains_key(&body);
@@ -282,14 +282,14 @@ impl AllowedAttempt {
         }
 
         running.insert(engine.id, self.body);
-        self.last_attempt_at = Some(engine.id);
+        self.last_attempt_engine = Some(engine.id);
         true
     }
 }
 
 impl Drop for AllowedAttempt {
     fn drop(&mut self) {
-        if let Some(engine) = self.last_attempt_at {
+        if let Some(engine) = self.last_attempt_engine {
             self.requests.last_attempts.lock().remove(&engine);
         }
     }
@@ -341,7 +341,7 @@ impl BodyFailures {
 
     /// The newest failure may not have been found to be a death yet.
     fn has_one_attempt_left(&self) -> bool {
-        self.deaths() > 0 && self.0.len() == DEATHS_MAX - 1
+        (1..DEATHS_MAX).contains(&self.deaths()) && self.0.len() >= DEATHS_MAX - 1
     }
 
     fn check_engines_soon(&self) {

@@ -28,6 +28,7 @@ impl Capacity {
             b"cache_config_info" => self.add_cache(rest),
             b"kv_offload_config_info" => self.add_tier(rest),
             b"lora_requests_info" => self.add_adapters(rest),
+            b"page_size" => self.add_page_size(rest),
             _ => return false,
         }
         true
@@ -63,6 +64,11 @@ impl Capacity {
         {
             self.tiers.insert(rank, tokens as u32);
         }
+    }
+
+    /// SGLang's block size.
+    fn add_page_size(&mut self, rest: &[u8]) {
+        self.block_size = labels(rest, |_, _| ()).and_then(number).unwrap_or(0.0);
     }
 
     fn add_cache(&mut self, rest: &[u8]) {

@@ -99,7 +99,7 @@ impl ServedSums {
             EngineKind::Sglang if !self.is_decode_engine => Some(LocalCacheTotals {
                 prompts: finished.or(first_tokens)?,
                 local_hit_tokens: cached.unwrap_or(0.0),
-                block_size: 0,
+                block_size: capacity.block_size as u32,
             }),
             // Without `cached`, vLLM counts a hit long before its prompt, which then looks computed.
             EngineKind::Vllm if cached.is_some() && !capacity.lacks_prefix_cache => {

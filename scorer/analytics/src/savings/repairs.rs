@@ -1,6 +1,6 @@
 //! Keeps repairs of the index out of the savings report.
 //!
-//! After missed KV events, the store adds blocks whose parents it has learned (a link), and removes
+//! After missed KV events, the store adds missed blocks with their descendants (a link), and removes
 //! stale entries (a sweep). These deltas look like an engine's own stores and evictions. But a
 //! linked block was computed long ago, and a swept block was evicted at an unknown time, so neither
 //! says anything about the present.

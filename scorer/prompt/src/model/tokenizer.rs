@@ -1,6 +1,6 @@
 //! Text to token ids, with the tokenizer configured as in `transformers`.
 //!
-//! Only this module uses the crate `tokenizers`. It needs items that the crate's documentation
+//! In this crate, only this module uses `tokenizers`. It needs items that the crate's documentation
 //! hides, so the crate's version is pinned.
 
 use std::collections::HashSet;

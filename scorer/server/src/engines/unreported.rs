@@ -14,7 +14,8 @@ pub(crate) struct SilentPublishers(pub(crate) HashMap<Arc<Publisher>, IndexDurin
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IndexDuringSilence {
     pub(crate) cursor: Cursor,
-    pub(crate) had_blocks: bool,
+    /// The index had blocks, and the engine went on serving for long enough to evict some.
+    pub(crate) has_missed_evictions: bool,
 }
 
 impl SilentPublishers {
@@ -28,8 +29,7 @@ impl SilentPublishers {
         let is_still_silent = status.cursor.next <= silence.cursor.next;
         if status.cursor.incarnation != silence.cursor.incarnation {
             Trust::Exact
-        } else if is_still_silent || silence.had_blocks {
-            // Evictions have gone unreported too.
+        } else if is_still_silent || silence.has_missed_evictions {
             Trust::Suspect
         } else {
             Trust::Partial

@@ -1,4 +1,4 @@
-//! Scans the bytes of a valid JSON body once, to find multimodal items and the first chat messages. It
+//! Scans a body once, assuming valid JSON, to find multimodal items and the first chat messages. It
 //! also rejects nesting and numbers that JSON allows but engines' parsers do not.
 
 use std::ops::Range;

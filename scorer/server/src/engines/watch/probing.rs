@@ -1,4 +1,5 @@
-//! Decides when each engine is probed: when it joins or restarts, and then at long intervals.
+//! Decides when each engine gets the test prompts that reveal its chat template and tokenization: when it
+//! joins or restarts, and then at long intervals.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
