@@ -199,8 +199,8 @@ fn compile_encoded_scorer(include: &[PathBuf], out: PathBuf) -> Result<(), Box<d
         .build_client(false)
         .out_dir(out)
         .extern_path(".kvatlas.v1", "crate::v1")
-        .extern_path(".kvatlas.v1.ScoreRequest", "crate::EncodedRequest")
-        .extern_path(".kvatlas.v1.ScoreResponse", "crate::EncodedAnswer")
+        .extern_path(".kvatlas.v1.ScoreRequest", "crate::EncodedScoreRequest")
+        .extern_path(".kvatlas.v1.ScoreResponse", "crate::EncodedScoreResponse")
         .compile_fds(protox::compile(["kvatlas/v1/scorer.proto"], include)?)?;
     Ok(())
 }

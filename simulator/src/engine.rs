@@ -21,7 +21,7 @@ pub use config::{ConfigError, EngineConfig, VllmVersion};
 pub use cpu_tier::{CachedTokens, Medium, SecondaryTier};
 pub use hash::{ChainedBlockHash, Extras, Hasher, Lora};
 pub use sequence::{RequestId, Submission};
-pub use timing::Calibration;
+pub use timing::StepCostModel;
 
 use scheduler::Scheduler;
 use sequence::Sequence;
@@ -29,7 +29,7 @@ use sequence::Sequence;
 #[derive(Debug)]
 pub struct Engine {
     scheduler: Scheduler,
-    calibration: Calibration,
+    calibration: StepCostModel,
     max_model_len: usize,
     max_waiting: usize,
     /// Requests in their admission delay, by time of arrival at the scheduler.
@@ -71,7 +71,7 @@ impl Engine {
         })
     }
 
-    /// The request reaches the scheduler after its [admission delay](Calibration::admission).
+    /// The request reaches the scheduler after its [admission delay](StepCostModel::admission).
     pub fn submit(&mut self, now: Duration, submission: Submission) -> Result<(), SubmitError> {
         self.check(&submission)?;
         self.admit(now, Sequence::new(submission, now));
@@ -144,7 +144,7 @@ impl Engine {
     ///
     /// The state advances to the end of the step at once. The caller lets `duration` pass before
     /// the next call.
-    pub fn step(&mut self, now: Duration) -> Option<StepOutcome> {
+    pub fn step(&mut self, now: Duration) -> Option<EngineStepOutput> {
         while let Some(entry) = self.arriving.first_entry() {
             if entry.key().0 > now {
                 break;
@@ -181,7 +181,7 @@ impl Engine {
         running.filter_map(|sequence| Some(sequence.extras.lora.as_ref()?.name.as_str()))
     }
 
-    pub fn totals(&self) -> Totals {
+    pub fn totals(&self) -> CumulativeEngineCounters {
         self.scheduler.totals
     }
 
@@ -211,7 +211,7 @@ impl Engine {
 
 /// The results of a step. They take effect once `duration` has passed.
 #[derive(Debug, Clone, PartialEq)]
-pub struct StepOutcome {
+pub struct EngineStepOutput {
     pub duration: Duration,
     /// At most one per request.
     pub tokens: Vec<GeneratedToken>,
@@ -256,7 +256,7 @@ pub struct Load {
 
 /// Counts since the engine began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct CumulativeEngineCounters {
     /// Tokens looked up in the cache.
     pub prefix_queries: u64,
     /// Tokens found on the GPU.

@@ -108,13 +108,13 @@ impl<'de> Deserialize<'de> for KvConnector {
 /// The connectors that have metrics on an engine's page. MoRI-IO has none, and Mooncake had none in
 /// vLLM 0.32.
 #[derive(Debug, Default)]
-pub struct ConnectorMetrics {
+pub struct ConnectorsSeenInMetrics {
     has_nixl: bool,
     has_mooncake: bool,
     pub has_store: bool,
 }
 
-impl ConnectorMetrics {
+impl ConnectorsSeenInMetrics {
     /// The metrics of connectors that keep blocks where another engine may find them.
     const OF_STORES: [&[u8]; 5] = [
         b"lmcache",
@@ -212,7 +212,7 @@ mod tests {
                 KvConnector::Nixl,
             ),
         ] {
-            let mut metrics = ConnectorMetrics::default();
+            let mut metrics = ConnectorsSeenInMetrics::default();
             for name in names {
                 metrics.add(name.as_bytes());
             }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EngineRelease, RankHeaderRoute, RankHeaderSince};
+use crate::{EngineRelease, RankHeaderApiGroup, RankHeaderMinVersions};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -38,7 +38,7 @@ pub struct EngineCapabilities {
     pub metrics: Option<MetricNames>,
     pub priority: Option<PriorityConvention>,
     /// `None`: no release is known to ignore `x-data-parallel-rank`.
-    pub rank_header: Option<RankHeaderSince>,
+    pub rank_header: Option<RankHeaderMinVersions>,
     /// Whether it has a key for administration beside its API key.
     pub has_admin_key: bool,
     /// The segments that make a path of its API administration, such as `set_lora` in
@@ -110,7 +110,7 @@ const VLLM: EngineCapabilities = EngineCapabilities {
         header: "x-vllm-priority",
         generation_reads_header: true,
     }),
-    rank_header: Some(RankHeaderSince {
+    rank_header: Some(RankHeaderMinVersions {
         responses: EngineRelease(0, 33, 0),
         other: EngineRelease(0, 11, 1),
     }),
@@ -152,7 +152,7 @@ const SGLANG: EngineCapabilities = EngineCapabilities {
         header: "x-override-priority",
         generation_reads_header: false,
     }),
-    rank_header: Some(RankHeaderSince {
+    rank_header: Some(RankHeaderMinVersions {
         responses: EngineRelease(0, 5, 20),
         other: EngineRelease(0, 5, 10),
     }),
@@ -272,11 +272,15 @@ impl EngineKind {
 
     /// The first release that obeys the header on `route`, if `version` is known to be older.
     #[must_use]
-    pub fn upgrade_for_ranks(self, version: &str, route: RankHeaderRoute) -> Option<EngineRelease> {
+    pub fn upgrade_for_ranks(
+        self,
+        version: &str,
+        route: RankHeaderApiGroup,
+    ) -> Option<EngineRelease> {
         let since = self.traits().rank_header.as_ref()?;
         let first = match route {
-            RankHeaderRoute::Responses => since.responses,
-            RankHeaderRoute::Other => since.other,
+            RankHeaderApiGroup::Responses => since.responses,
+            RankHeaderApiGroup::Other => since.other,
         };
         (EngineRelease::of(version)? < first).then_some(first)
     }

@@ -7,7 +7,7 @@ const FIRST_TAGGED: EngineRelease = EngineRelease(0, 2, 0);
 
 /// The routes that began to read the header together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RankHeaderRoute {
+pub enum RankHeaderApiGroup {
     /// `/v1/responses`.
     Responses,
     /// Chats, completions and all other routes.
@@ -16,7 +16,7 @@ pub enum RankHeaderRoute {
 
 /// The first releases of a kind that read the header.
 #[derive(Debug)]
-pub struct RankHeaderSince {
+pub struct RankHeaderMinVersions {
     pub responses: EngineRelease,
     pub other: EngineRelease,
 }
@@ -47,7 +47,7 @@ impl fmt::Display for EngineRelease {
 
 #[cfg(test)]
 mod tests {
-    use super::RankHeaderRoute::{Other, Responses};
+    use super::RankHeaderApiGroup::{Other, Responses};
     use crate::EngineKind::{Ollama, Sglang, Vllm};
 
     #[test]

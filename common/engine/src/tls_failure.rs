@@ -8,7 +8,7 @@ use rustls::{CertificateError, Error};
 const DETAIL_CHARS_MAX: usize = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TlsFault {
+pub enum TlsFailureKind {
     /// The URL has `http`, and the port speaks TLS.
     Required,
     /// The URL has `https`, and the port does not speak TLS.
@@ -23,7 +23,7 @@ pub enum TlsFault {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFailure {
-    pub fault: TlsFault,
+    pub fault: TlsFailureKind,
     /// The library's text, where it says more than `fault`.
     pub detail: Option<String>,
 }
@@ -34,39 +34,39 @@ impl TlsFailure {
     pub fn of_https(error: &io::Error) -> Option<Self> {
         let error = error.get_ref()?.downcast_ref::<Error>()?;
         let fault = match error {
-            Error::InvalidMessage(_) => TlsFault::Absent,
+            Error::InvalidMessage(_) => TlsFailureKind::Absent,
             Error::InvalidCertificate(error) => certificate_fault(error),
-            _ => TlsFault::Handshake,
+            _ => TlsFailureKind::Handshake,
         };
 
-        let has_detail = matches!(fault, TlsFault::WrongName | TlsFault::Handshake);
+        let has_detail = matches!(fault, TlsFailureKind::WrongName | TlsFailureKind::Handshake);
         let detail = has_detail.then(|| error.to_string().chars().take(DETAIL_CHARS_MAX).collect());
         Some(Self { fault, detail })
     }
 
     /// From the error of a handshake that trusts nobody, at the port of an `http` URL.
     pub(crate) fn of_http(error: &io::Error) -> Option<Self> {
-        let speaks_tls = Self::of_https(error)?.fault != TlsFault::Absent;
+        let speaks_tls = Self::of_https(error)?.fault != TlsFailureKind::Absent;
         speaks_tls.then_some(Self {
-            fault: TlsFault::Required,
+            fault: TlsFailureKind::Required,
             detail: None,
         })
     }
 }
 
-fn certificate_fault(error: &CertificateError) -> TlsFault {
+fn certificate_fault(error: &CertificateError) -> TlsFailureKind {
     match error {
         // Another authority with the same name gives a bad signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            TlsFault::UnknownAuthority
+            TlsFailureKind::UnknownAuthority
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            TlsFault::WrongName
+            TlsFailureKind::WrongName
         }
         CertificateError::Expired
         | CertificateError::ExpiredContext { .. }
         | CertificateError::NotValidYet
-        | CertificateError::NotValidYetContext { .. } => TlsFault::Expired,
-        _ => TlsFault::Handshake,
+        | CertificateError::NotValidYetContext { .. } => TlsFailureKind::Expired,
+        _ => TlsFailureKind::Handshake,
     }
 }

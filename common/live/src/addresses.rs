@@ -10,7 +10,7 @@ use common_server::access::TokenFile;
 use common_server::channel::Dialer;
 use common_server::dns::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT};
 use common_server::telemetry::inject_current;
-use common_server::tls::{ClientTls, TlsClient};
+use common_server::tls::{ClientTlsPaths, TlsClient};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::net::lookup_host;
@@ -43,7 +43,7 @@ type Addresses = BTreeMap<SocketAddr, Option<String>>;
 pub struct ScorerAddresses {
     channels: watch::Sender<Vec<Arc<ScorerChannel>>>,
     by_name: Mutex<Vec<(String, Vec<SocketAddr>)>>,
-    tls: ClientTls,
+    tls: ClientTlsPaths,
     /// Made for the first address with TLS.
     tls_client: OnceLock<TlsClient>,
     token: Option<Arc<TokenFile>>,
@@ -85,7 +85,7 @@ impl ScorerAddresses {
     /// IP addresses are known at once, and the others after their lookup.
     pub fn follow(
         names: &[String],
-        tls: ClientTls,
+        tls: ClientTlsPaths,
         token_file: Option<PathBuf>,
         stop: CancellationToken,
     ) -> Arc<Self> {
@@ -97,7 +97,7 @@ impl ScorerAddresses {
     pub fn follow_in(
         cluster: OwnOrPeerCluster,
         names: &[String],
-        tls: ClientTls,
+        tls: ClientTlsPaths,
         token: Option<TokenFile>,
         stop: CancellationToken,
     ) -> Arc<Self> {

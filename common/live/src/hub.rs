@@ -53,7 +53,7 @@ type DecisionSink = dyn Fn(Vec<v1::Decision>) + Send + Sync;
 pub struct LiveViewHub {
     pub(crate) id: u64,
     uptime: Mutex<UnbrokenUptime>,
-    state: Mutex<HubState>,
+    state: Mutex<HubProcessTable>,
     pub(crate) drains: DrainRelay,
     take_decisions: Box<DecisionSink>,
     bytes_received: AtomicU64,
@@ -94,7 +94,7 @@ pub struct HubTraffic {
 }
 
 #[derive(Default)]
-struct HubState {
+struct HubProcessTable {
     processes: BTreeMap<u64, ProcessEntry>,
     last_epoch: u64,
 }
@@ -258,7 +258,7 @@ impl LiveViewHub {
         Ok(())
     }
 
-    fn pass_on(&self, state: &HubState, from: u64, mut envelope: v1::Envelope) {
+    fn pass_on(&self, state: &HubProcessTable, from: u64, mut envelope: v1::Envelope) {
         let mut recipients = std::mem::take(&mut envelope.to);
         recipients.sort_unstable();
         recipients.dedup();
@@ -289,7 +289,7 @@ fn size(status: &StatusSections) -> usize {
         .sum()
 }
 
-impl HubState {
+impl HubProcessTable {
     /// Returns the process's id. A process that joins again replaces its old stream.
     fn admit(
         &mut self,
@@ -461,9 +461,9 @@ mod tests {
     use super::*;
 
     /// Two processes with two fifths of the limit each, and process 3 without a status.
-    fn nearly_full(have_departed: bool) -> HubState {
+    fn nearly_full(have_departed: bool) -> HubProcessTable {
         let large = Bytes::from(vec![0; STATUS_BYTES_MAX / 5 * 2]);
-        let mut state = HubState::default();
+        let mut state = HubProcessTable::default();
 
         for id in 1..=3 {
             let mut process = KnownProcess {

@@ -15,7 +15,7 @@
 //! |---|---|---|
 //! | [`LiveViewMember`] | every process | keeps a stream to each scorer, and publishes the process's status |
 //! | [`LiveViewHub`] | every scorer | keeps the statuses, and passes envelopes from picker to picker |
-//! | [`PickerExchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
+//! | [`PickerUpdateExchange`] | every picker | gives each other picker its part, whole at first and then in numbered changes |
 //!
 //! A scorer also passes the store's drains on, together with each picker's report about them.
 //!
@@ -37,7 +37,7 @@ use tonic::Status;
 pub use addresses::{OwnOrPeerCluster, ScorerAddresses, ScorerChannel};
 pub use hub::{DEPARTED_TTL, DrainStore, HubTraffic, KnownProcess, LiveViewHub, ProcessDeparture};
 pub use member::{
-    DrainUpdatesByScorer, ExchangeEvent, LiveViewMember, PickerExchange, ReceivedUpdate,
+    DrainUpdatesByScorer, LiveViewMember, PeerPickerEvent, PickerUpdateExchange, ReceivedUpdate,
     ScorerLinkState,
 };
 

@@ -15,13 +15,13 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::drains::DrainChannels;
 pub use self::drains::DrainUpdatesByScorer;
-pub use self::exchange::{ExchangeEvent, PickerExchange, ReceivedUpdate};
+use self::drains::DrainWatchSenders;
+pub use self::exchange::{PeerPickerEvent, PickerUpdateExchange, ReceivedUpdate};
 use self::link::{LinkEvent, ScorerTarget, StreamToScorer};
 use crate::{LiveViewHub, ScorerAddresses, ScorerChannel, StatusSections};
 
-/// Messages of all scorers that wait for the [`PickerExchange`]. Beyond this the streams are not read.
+/// Messages of all scorers that wait for the [`PickerUpdateExchange`]. Beyond this the streams are not read.
 const EVENTS_MAX: usize = 256;
 
 /// One process in the live view. It leaves when it is dropped.
@@ -53,7 +53,7 @@ pub(crate) struct SharedMemberState {
     status: watch::Sender<StatusSections>,
     /// `None` unless the process is a picker.
     pub(crate) group: watch::Sender<Option<u64>>,
-    drains: DrainChannels,
+    drains: DrainWatchSenders,
     events: mpsc::Sender<LinkEvent>,
     /// By the scorer's name.
     links: Mutex<BTreeMap<String, ScorerLinkEntry>>,
@@ -91,7 +91,7 @@ impl LiveViewMember {
             },
             status: watch::Sender::default(),
             group: watch::Sender::default(),
-            drains: DrainChannels::new(own_hub.clone()),
+            drains: DrainWatchSenders::new(own_hub.clone()),
             events,
             links: Mutex::default(),
             // No address may lead to the own scorer.
@@ -183,9 +183,13 @@ impl LiveViewMember {
     }
 
     /// Makes the process a picker of `group`. Only the first call returns the exchange.
-    pub fn exchange(&self, group: u64) -> Option<PickerExchange> {
+    pub fn exchange(&self, group: u64) -> Option<PickerUpdateExchange> {
         let events = self.events.lock().take()?;
-        Some(PickerExchange::new(Arc::clone(&self.shared), events, group))
+        Some(PickerUpdateExchange::new(
+            Arc::clone(&self.shared),
+            events,
+            group,
+        ))
     }
 
     /// Tells the scorers that the process leaves on purpose, and waits briefly until they have all that was

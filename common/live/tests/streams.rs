@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use common_features::testing::eventually;
 use common_live::{
-    ExchangeEvent, LiveViewHub, LiveViewMember, PickerExchange, ScorerAddresses, ScorerLinkState,
-    ScorerStream, StatusSections,
+    LiveViewHub, LiveViewMember, PeerPickerEvent, PickerUpdateExchange, ScorerAddresses,
+    ScorerLinkState, ScorerStream, StatusSections,
 };
-use common_server::tls::ClientTls;
+use common_server::tls::ClientTlsPaths;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use proto_api::v1;
@@ -69,7 +69,7 @@ fn member(host: &str, scorers: &[&Scorer]) -> LiveViewMember {
         .map(|scorer| scorer.address.to_string())
         .collect();
     let stop = CancellationToken::new();
-    let addresses = ScorerAddresses::follow(&names, ClientTls::default(), None, stop);
+    let addresses = ScorerAddresses::follow(&names, ClientTlsPaths::default(), None, stop);
     LiveViewMember::start(host.to_owned(), None, Some(addresses))
 }
 
@@ -97,7 +97,7 @@ impl Counter {
     }
 
     async fn run(
-        mut exchange: PickerExchange,
+        mut exchange: PickerUpdateExchange,
         other: Arc<Mutex<Option<u64>>>,
         ends: Arc<AtomicUsize>,
     ) {
@@ -110,14 +110,14 @@ impl Counter {
                 received = exchange.receive() => for received in received {
                     let mut other = other.lock();
                     *other = match received {
-                        ExchangeEvent::Whole(update) => Some(number(update.content)),
-                        ExchangeEvent::Changes(update) => {
+                        PeerPickerEvent::Whole(update) => Some(number(update.content)),
+                        PeerPickerEvent::Changes(update) => {
                             let next = number(update.content);
                             assert_eq!(*other, Some(next - 1), "changes have no gap");
                             Some(next)
                         }
-                        ExchangeEvent::Direct(_) => panic!("nothing is sent directly"),
-                        ExchangeEvent::Ended(_) => {
+                        PeerPickerEvent::Direct(_) => panic!("nothing is sent directly"),
+                        PeerPickerEvent::Ended(_) => {
                             ends.fetch_add(1, Relaxed);
                             None
                         }

@@ -38,12 +38,12 @@ pub use self::clients::check_clients;
 pub use self::jwt::service_account_of;
 pub use self::layer::AccessControlService;
 pub use self::operators::{OperatorOnlyCalls, check_operator};
-pub use self::reviews::{AccountOfToken, TokenReviews};
+pub use self::reviews::{AccountOfToken, TokenReviewCache};
 pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::http::error_code;
-use crate::listener::ClientInfo;
+use crate::listener::ConnectionPeerIdentity;
 use crate::metrics::{Counters, Registry};
 use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 
@@ -167,16 +167,16 @@ impl Denied {
 /// one list.
 #[derive(Clone, Default)]
 pub struct AllowedClients {
-    list: Option<Arc<AccessState>>,
+    list: Option<Arc<ClientAuthenticator>>,
     boundary: Option<RequestOriginCheck>,
     operator_calls: Option<OperatorOnlyCalls>,
 }
 
-struct AccessState {
+struct ClientAuthenticator {
     file: PathBuf,
     clients: RwLock<Arc<Clients>>,
     needed: NeededRight,
-    reviews: Arc<TokenReviews>,
+    reviews: Arc<TokenReviewCache>,
 }
 
 impl AllowedClients {
@@ -184,11 +184,11 @@ impl AllowedClients {
     pub fn load(
         file: &Path,
         needed: NeededRight,
-        reviews: Arc<TokenReviews>,
+        reviews: Arc<TokenReviewCache>,
     ) -> BoxFuture<'_, Result<Self, ClientFileError>> {
         Box::pin(async move {
             let clients = Clients::read(file).await?;
-            let state = Arc::new(AccessState {
+            let state = Arc::new(ClientAuthenticator {
                 file: file.to_owned(),
                 clients: RwLock::new(Arc::new(clients)),
                 needed,
@@ -244,9 +244,9 @@ impl AllowedClients {
 
 /// A request's credentials, and the right that it needs for as long as it is open.
 struct RequestCredentials {
-    state: Arc<AccessState>,
+    state: Arc<ClientAuthenticator>,
     token: Option<Box<[u8]>>,
-    connection: Option<ClientInfo>,
+    connection: Option<ConnectionPeerIdentity>,
     needed: Right,
 }
 
@@ -272,7 +272,10 @@ impl RequestCredentials {
             return Ok(client.clone());
         }
 
-        let names = self.connection.as_ref().map(ClientInfo::certificate_names);
+        let names = self
+            .connection
+            .as_ref()
+            .map(ConnectionPeerIdentity::certificate_names);
         let by_certificate = clients.with_certificate(names.unwrap_or_default());
 
         let mut by_account = Err(Denied::Unknown);
@@ -302,7 +305,7 @@ impl RequestCredentials {
     }
 }
 
-impl AccessState {
+impl ClientAuthenticator {
     fn clients(&self) -> Arc<Clients> {
         Arc::clone(&self.clients.read())
     }
@@ -310,7 +313,7 @@ impl AccessState {
 
 /// Reloads the file until the list is dropped. The last valid list stays in use while the file is
 /// unreadable.
-async fn reload_clients(state: Weak<AccessState>) {
+async fn reload_clients(state: Weak<ClientAuthenticator>) {
     let broken = Diagnoses::default();
     let mut was_blank = false;
     let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
@@ -367,7 +370,7 @@ mod tests {
         let clients = AllowedClients::load(
             &file,
             |_, _| Some(Right::Ask),
-            TokenReviews::new(account_of_token),
+            TokenReviewCache::new(account_of_token),
         );
         let clients = clients.await.unwrap();
 

@@ -110,19 +110,19 @@ struct ReadinessCondition {
 /// One readiness condition, initially unmet. Dropping the gate leaves it unmet for good, because
 /// its owner has stopped.
 #[derive(Debug)]
-pub struct ReadyGate(Arc<ReadinessCondition>);
+pub struct ReadinessConditionHandle(Arc<ReadinessCondition>);
 
 /// The answer of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadinessReport {
     pub ready: bool,
     /// The unmet conditions, in the order of registration.
-    pub waiting: Vec<NotReady>,
+    pub waiting: Vec<UnmetReadinessCondition>,
 }
 
 /// One condition that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotReady {
+pub struct UnmetReadinessCondition {
     pub name: String,
     pub reason: String,
 }
@@ -140,20 +140,20 @@ impl Readiness {
 
     /// Registers a condition that does not hold yet.
     #[must_use]
-    pub fn gate(&self, name: impl Into<String>) -> ReadyGate {
+    pub fn gate(&self, name: impl Into<String>) -> ReadinessConditionHandle {
         let gate = Arc::new(ReadinessCondition {
             name: name.into(),
             waiting_for: Mutex::new(Some("starting".to_owned())),
         });
         self.gates.lock().push(Arc::clone(&gate));
-        ReadyGate(gate)
+        ReadinessConditionHandle(gate)
     }
 
     #[must_use]
     pub fn report(&self) -> ReadinessReport {
         let mut waiting = Vec::new();
         if self.draining.is_cancelled() {
-            waiting.push(NotReady {
+            waiting.push(UnmetReadinessCondition {
                 name: "process".to_owned(),
                 reason: "draining".to_owned(),
             });
@@ -168,14 +168,14 @@ impl Readiness {
 }
 
 impl ReadinessCondition {
-    fn not_ready(&self) -> Option<NotReady> {
+    fn not_ready(&self) -> Option<UnmetReadinessCondition> {
         let reason = self.waiting_for.lock().clone()?;
         let name = self.name.clone();
-        Some(NotReady { name, reason })
+        Some(UnmetReadinessCondition { name, reason })
     }
 }
 
-impl ReadyGate {
+impl ReadinessConditionHandle {
     pub fn ready(&self) {
         *self.0.waiting_for.lock() = None;
     }
@@ -185,7 +185,7 @@ impl ReadyGate {
     }
 }
 
-impl Drop for ReadyGate {
+impl Drop for ReadinessConditionHandle {
     fn drop(&mut self) {
         self.not_ready("stopped");
     }

@@ -111,11 +111,11 @@ fn host(url: &Uri) -> &str {
 /// connection. Clones share the connection.
 #[derive(Debug, Clone)]
 pub struct ReconnectingChannel {
-    shared: Arc<ReconnectState>,
+    shared: Arc<ReplaceableChannel>,
 }
 
 #[derive(Debug)]
-struct ReconnectState {
+struct ReplaceableChannel {
     dialer: Dialer,
     current: Mutex<Channel>,
     /// One permit, held during a replacement and the pause after it.
@@ -125,7 +125,7 @@ struct ReconnectState {
 impl ReconnectingChannel {
     #[must_use]
     pub fn new(dialer: Dialer) -> Self {
-        let shared = Arc::new(ReconnectState {
+        let shared = Arc::new(ReplaceableChannel {
             current: Mutex::new(dialer.connect_lazy()),
             dialer,
             replacing: Arc::new(Semaphore::new(1)),
@@ -134,7 +134,7 @@ impl ReconnectingChannel {
     }
 }
 
-impl ReconnectState {
+impl ReplaceableChannel {
     fn replace_connection(self: Arc<Self>) {
         let Ok(permit) = Arc::clone(&self.replacing).try_acquire_owned() else {
             return;

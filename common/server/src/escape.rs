@@ -21,9 +21,9 @@ pub fn escaped(text: &str) -> String {
 }
 
 /// Formats the fields of the text log as usual, but [`escaped`].
-pub(crate) struct EscapedFields;
+pub(crate) struct EscapingLogFormatter;
 
-impl<'writer> FormatFields<'writer> for EscapedFields {
+impl<'writer> FormatFields<'writer> for EscapingLogFormatter {
     fn format_fields<R: RecordFields>(
         &self,
         mut writer: Writer<'writer>,

@@ -48,15 +48,15 @@ pub fn note_counted(kind: CallKind) {
 
 /// The counters of a process, by the paths of their calls. Clones share them.
 #[derive(Clone, Default)]
-pub struct FailedCalls(Arc<RwLock<BTreeMap<&'static str, PathCounter>>>);
+pub struct FailedCallCounters(Arc<RwLock<BTreeMap<&'static str, MethodFailureCounter>>>);
 
 #[derive(Clone)]
-struct PathCounter {
+struct MethodFailureCounter {
     kind: CallKind,
     count: Arc<dyn Fn(u16, Duration) + Send + Sync>,
 }
 
-impl FailedCalls {
+impl FailedCallCounters {
     /// `count` gets a failure's HTTP status, also for gRPC, and the call's duration.
     pub fn register(
         &self,
@@ -65,13 +65,15 @@ impl FailedCalls {
         count: impl Fn(u16, Duration) + Send + Sync + 'static,
     ) {
         let count = Arc::new(count);
-        self.0.write().insert(path, PathCounter { kind, count });
+        self.0
+            .write()
+            .insert(path, MethodFailureCounter { kind, count });
     }
 
     /// `timeout` is the caller's. A caller that states none and leaves counts as timed out.
     #[must_use]
-    pub fn watch(&self, path: &str, timeout: Option<Duration>) -> WatchedCall {
-        WatchedCall {
+    pub fn watch(&self, path: &str, timeout: Option<Duration>) -> CallFailureGuard {
+        CallFailureGuard {
             counter: self.0.read().get(path).cloned(),
             began: Instant::now(),
             timeout: timeout.unwrap_or_default(),
@@ -80,14 +82,14 @@ impl FailedCalls {
 }
 
 /// A call in progress. Dropping it before its response counts as a failure.
-pub struct WatchedCall {
+pub struct CallFailureGuard {
     /// `None` if there is nothing to count.
-    counter: Option<PathCounter>,
+    counter: Option<MethodFailureCounter>,
     began: Instant,
     timeout: Duration,
 }
 
-impl WatchedCall {
+impl CallFailureGuard {
     /// `status_of` gives the HTTP status that a response stands for.
     pub async fn run<R>(mut self, call: impl Future<Output = R>, status_of: fn(&R) -> u16) -> R {
         let kind = self.counter.as_ref().map(|counter| counter.kind);
@@ -104,7 +106,7 @@ impl WatchedCall {
     }
 }
 
-impl Drop for WatchedCall {
+impl Drop for CallFailureGuard {
     fn drop(&mut self) {
         let Some(counter) = &self.counter else {
             return;
@@ -122,7 +124,7 @@ impl Drop for WatchedCall {
 
 /// The middleware of an HTTP port.
 pub async fn count_failed_http(
-    State(calls): State<FailedCalls>,
+    State(calls): State<FailedCallCounters>,
     request: Request,
     next: Next,
 ) -> Response {

@@ -43,13 +43,13 @@ where
 /// waiting for the service to be ready and reading the request. For streams it bounds the time
 /// until the response begins.
 #[derive(Clone, Copy)]
-pub struct RequestTimeout<R> {
+pub struct RequestTimeoutLayer<R> {
     pub limit: Duration,
     /// Builds the response to a request that timed out.
     pub refusal: R,
 }
 
-impl<S, R: Clone> Layer<S> for RequestTimeout<R> {
+impl<S, R: Clone> Layer<S> for RequestTimeoutLayer<R> {
     type Service = TimeoutService<S, R>;
 
     fn layer(&self, inner: S) -> TimeoutService<S, R> {
@@ -61,7 +61,7 @@ impl<S, R: Clone> Layer<S> for RequestTimeout<R> {
 #[derive(Clone)]
 pub struct TimeoutService<S, R> {
     inner: S,
-    timeout: RequestTimeout<R>,
+    timeout: RequestTimeoutLayer<R>,
 }
 
 impl<S, R, Request> Service<Request> for TimeoutService<S, R>
@@ -80,7 +80,7 @@ where
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let RequestTimeout { limit, refusal } = self.timeout.clone();
+        let RequestTimeoutLayer { limit, refusal } = self.timeout.clone();
         let response = self.inner.clone().oneshot(request);
         Box::pin(async move {
             let result = tokio::time::timeout(limit, response).await;
@@ -106,7 +106,7 @@ mod tests {
         let never = service_fn(|(): ()| pending::<Result<&str, Infallible>>());
         let one_at_a_time = GlobalConcurrencyLimitLayer::new(1).layer(never);
         let refusal = |_| "late";
-        let service = RequestTimeout { limit, refusal }.layer(one_at_a_time);
+        let service = RequestTimeoutLayer { limit, refusal }.layer(one_at_a_time);
         let began = Instant::now();
         let answers = join_all((0..3).map(|_| service.clone().oneshot(()))).await;
         assert_eq!(answers, [Ok("late"); 3]);

@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use tower::{Service, ServiceExt};
 
 use crate::listener::{Connection, ConnectionPermit, Listener};
-use body::{RequestActivity, RequestBody, ResponseBody};
+use body::{BusyReportingResponseBody, RequestBusyReporter, TimeLimitedRequestBody};
 pub use errors::{error_code, error_response, with_json_errors};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -100,14 +100,14 @@ async fn serve_connection(
     let request_permit = Arc::clone(&permit);
     let client = connection.client().clone();
     let served = service_fn(move |request: Request<Incoming>| {
-        let exchange = Arc::new(RequestActivity::new(Arc::clone(&request_permit)));
+        let exchange = Arc::new(RequestBusyReporter::new(Arc::clone(&request_permit)));
         let mut request =
-            request.map(|body| RequestBody::new(body, Arc::clone(&exchange), &settings));
+            request.map(|body| TimeLimitedRequestBody::new(body, Arc::clone(&exchange), &settings));
         request.extensions_mut().insert(client.clone());
         let answering = service.clone().oneshot(request.map(Body::new));
         async move {
             let response = answering.await?;
-            Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, exchange)))
+            Ok::<_, Infallible>(response.map(|body| BusyReportingResponseBody::new(body, exchange)))
         }
     });
 

@@ -22,10 +22,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::tls::Certificates;
+use crate::tls::ReloadingServerCertificate;
 use backlog::AcceptBacklog;
 use connection::ConnectionDeadlines;
-pub use connection::{ClientInfo, Connection};
+pub use connection::{Connection, ConnectionPeerIdentity};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
 
@@ -111,12 +111,12 @@ impl Listener {
 
     /// With certificates, connections use TLS.
     #[must_use]
-    pub fn with_certificates(self, certificates: Option<Certificates>) -> Self {
+    pub fn with_certificates(self, certificates: Option<ReloadingServerCertificate>) -> Self {
         let Some(certificates) = certificates else {
             return self;
         };
 
-        let reload = |mut certificates: Certificates| async move {
+        let reload = |mut certificates: ReloadingServerCertificate| async move {
             certificates.reload_due().await;
             certificates.reload().await;
             Some((certificates.acceptor(), certificates))

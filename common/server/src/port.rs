@@ -11,7 +11,7 @@ use crate::access::AllowedClients;
 use crate::config::{BindError, ListenAddress};
 use crate::listener::{Listener, ListenerSettings};
 use crate::reload::CERTIFICATE_INTERVAL;
-use crate::tls::{Certificates, TlsError, TlsSource};
+use crate::tls::{ReloadingServerCertificate, TlsError, TlsSource};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
@@ -23,7 +23,7 @@ pub enum PortError {
 
 pub struct BoundPort {
     tcp: TcpListener,
-    certificates: Option<Certificates>,
+    certificates: Option<ReloadingServerCertificate>,
     access: AllowedClients,
 }
 
@@ -37,7 +37,8 @@ impl BoundPort {
         access: AllowedClients,
     ) -> BoxFuture<'a, Result<Self, PortError>> {
         Box::pin(async move {
-            let certificates = Certificates::load(tls, protocols, CERTIFICATE_INTERVAL).await?;
+            let certificates =
+                ReloadingServerCertificate::load(tls, protocols, CERTIFICATE_INTERVAL).await?;
             let tcp = address.bind().await?;
             Ok(Self {
                 tcp,
@@ -68,7 +69,10 @@ impl BoundPort {
         let tcp = self.tcp.into_std()?;
         let first = Self {
             tcp: TcpListener::from_std(tcp.try_clone()?)?,
-            certificates: self.certificates.as_ref().map(Certificates::fixed),
+            certificates: self
+                .certificates
+                .as_ref()
+                .map(ReloadingServerCertificate::fixed),
             access: self.access.clone(),
         };
         let tcp = TcpListener::from_std(tcp)?;

@@ -16,23 +16,23 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use crate::access::TokenFile;
-use crate::tls::ClientTls;
+use crate::tls::ClientTlsPaths;
 
 /// Asks the processes behind one URL. Callers set their own timeouts.
 #[derive(Debug)]
-pub struct ProcessClient {
+pub struct ProcessHttpClient {
     /// `host:port`.
     authority: String,
     /// With the name that certificates must have. `None` for plaintext.
-    tls: Option<(ClientTls, String)>,
+    tls: Option<(ClientTlsPaths, String)>,
     token: Option<TokenFile>,
 }
 
-impl ProcessClient {
+impl ProcessHttpClient {
     /// `url` is `host:port`, with an optional scheme. `name` replaces the host in the check of
     /// certificates.
     #[must_use]
-    pub fn new(url: &str, name: Option<&str>, tls: ClientTls, token: Option<PathBuf>) -> Self {
+    pub fn new(url: &str, name: Option<&str>, tls: ClientTlsPaths, token: Option<PathBuf>) -> Self {
         let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
         let authority = authority.trim_end_matches('/');
         let host = authority

@@ -9,7 +9,7 @@ mod trace_context;
 pub use otlp::MAX_FLUSH_TIME;
 pub use settings::{LogFormat, OtlpSettings, TelemetrySettings};
 pub use trace_context::{
-    SPANS, TraceRequests, TracedService, adopt_parent, inject_current, request_span,
+    RequestTracingLayer, SPANS, TracedService, adopt_parent, inject_current, request_span,
 };
 
 use std::backtrace::Backtrace;
@@ -155,7 +155,7 @@ where
         .with_ansi(colours);
     Ok(match settings.log_format {
         LogFormat::Text => layer
-            .fmt_fields(crate::escape::EscapedFields)
+            .fmt_fields(crate::escape::EscapingLogFormatter)
             .with_filter(filter)
             .boxed(),
         LogFormat::Json => layer

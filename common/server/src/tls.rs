@@ -18,8 +18,8 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::advice::TlsSettingNames;
-use self::checks::{CertificateChecks, CertificateUsage};
-pub use self::client::{ClientTls, TlsClient, read_system_authorities, system_authorities};
+use self::checks::{CertificateCheckResults, CertificateUsage};
+pub use self::client::{ClientTlsPaths, TlsClient, read_system_authorities, system_authorities};
 pub use self::provider::crypto_provider;
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::metrics::{Counters, Registry};
@@ -105,7 +105,7 @@ pub enum TlsError {
 }
 
 /// The certificate in use. Connections keep the one that they began with.
-pub struct Certificates {
+pub struct ReloadingServerCertificate {
     current: Arc<ServerConfig>,
     files: Option<WatchedFiles>,
     /// ALPN protocols, the preferred one first.
@@ -118,7 +118,7 @@ struct WatchedFiles {
     contents: PemContents,
     /// Set while the files on disk are unusable.
     unusable: Diagnoses,
-    checks: CertificateChecks,
+    checks: CertificateCheckResults,
     findings: Diagnoses,
     reload_timer: ReloadTimer,
 }
@@ -130,7 +130,7 @@ struct PemContents {
     client_authority: Option<Vec<u8>>,
 }
 
-impl Certificates {
+impl ReloadingServerCertificate {
     /// `protocols` are ALPN names such as `h2`. The files are checked for changes every
     /// `reload_interval`. Returns `None` for plaintext.
     pub async fn load(
@@ -272,7 +272,10 @@ impl CertificateFiles {
         })
     }
 
-    fn parse(&self, contents: &PemContents) -> Result<(ServerConfig, CertificateChecks), TlsError> {
+    fn parse(
+        &self,
+        contents: &PemContents,
+    ) -> Result<(ServerConfig, CertificateCheckResults), TlsError> {
         let chain = certificates(&self.certificate, &contents.certificate)?;
         let key = private_key(&self.key, &contents.key)?;
         let authority = match (&self.client_authority, &contents.client_authority) {
@@ -285,7 +288,7 @@ impl CertificateFiles {
         } else {
             CertificateUsage::MutualServer
         };
-        let checks = CertificateChecks::new(
+        let checks = CertificateCheckResults::new(
             usage,
             Some((&self.certificate, &chain)),
             self.client_authority.as_deref().zip(authority.as_deref()),

@@ -38,8 +38,8 @@ mod tier;
 mod topic;
 mod value;
 
-pub use batch::{BatchSummary, DecodedItem, decode_batch, payload_time};
-pub use error::{BatchError, EventError, EventProblem, FieldError};
+pub use batch::{DecodedBatchMetadata, DecodedItem, decode_batch, payload_time};
+pub use error::{BatchError, EventError, EventErrorKind, FieldError};
 pub use event::{BlockRemoved, BlockStored, BlockWithTokens, CacheSpecKind, ExtraKeys};
 pub(crate) use frame::replay_topic;
 pub use frame::{

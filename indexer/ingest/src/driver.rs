@@ -21,13 +21,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
-use crate::lease::EngineAssignment;
+use crate::lease::EngineOwnerLeases;
 use crate::metrics::IngestMetrics;
-use crate::order::AppendWork;
-use crate::publishers::{CursorCheck, IdleCheckResult, PublisherView, PublisherWork, Publishers};
+use crate::order::PlannedStoreCommand;
+use crate::publishers::{
+    IdleCursorCheckResult, PendingCursorCheck, PublisherStatusSnapshot, PublisherWork, Publishers,
+};
 use crate::random;
-use crate::receive::queue::{ConnectionEvent, TimeSlice};
-use crate::replay::ReplayReport;
+use crate::receive::queue::{ConnectionEvent, IngestThreadYielder};
+use crate::replay::ReplayUpdateEnvelope;
 use crate::settings::{IngestSettings, ModelSettings};
 
 /// The driver stops reading the queue at this many estimated bytes of pending messages.
@@ -48,7 +50,7 @@ const IDLE_CHECKS: usize = 256;
 
 /// What an [`IngestorHandle`](crate::IngestorHandle) asks.
 pub(crate) enum DriverRequest {
-    Publishers(oneshot::Sender<Vec<PublisherView>>),
+    Publishers(oneshot::Sender<Vec<PublisherStatusSnapshot>>),
     SilentHosts(oneshot::Sender<Vec<IpAddr>>),
     Absent(oneshot::Sender<Vec<Publisher>>),
     HeardIdle(oneshot::Sender<Vec<Publisher>>),
@@ -60,9 +62,9 @@ pub(crate) enum DriverRequest {
 }
 
 /// The channels that the driver reads.
-pub(crate) struct DriverInputs {
+pub(crate) struct DriverReceivers {
     pub(crate) inbound: mpsc::Receiver<ConnectionEvent>,
-    pub(crate) replayed: mpsc::Receiver<ReplayReport>,
+    pub(crate) replayed: mpsc::Receiver<ReplayUpdateEnvelope>,
     pub(crate) monitor: mpsc::Receiver<DriverRequest>,
 }
 
@@ -79,15 +81,15 @@ pub(crate) struct IngestDriver {
     appends_with_work: usize,
     /// Whether the last renewal was in a batch that the store found too large.
     renews_alone: bool,
-    idle_checks: FuturesUnordered<BoxFuture<'static, IdleCheckResult>>,
-    division: watch::Sender<EngineAssignment>,
+    idle_checks: FuturesUnordered<BoxFuture<'static, IdleCursorCheckResult>>,
+    division: watch::Sender<EngineOwnerLeases>,
     leaving: Option<oneshot::Sender<()>>,
 }
 
 struct FinishedAppend {
     works: Vec<PublisherWork>,
     /// Their commands follow those of `works`.
-    checks: Vec<CursorCheck>,
+    checks: Vec<PendingCursorCheck>,
     has_renewal: bool,
     /// Whether a store of an older format refuses the batch.
     needs_leases: bool,
@@ -103,7 +105,7 @@ impl IngestDriver {
         health: Arc<StoreHealth>,
         stop: CancellationToken,
         publishers: Publishers,
-        division: watch::Sender<EngineAssignment>,
+        division: watch::Sender<EngineOwnerLeases>,
     ) -> Self {
         Self {
             limits: BatchLimits::new(settings.batch_messages),
@@ -123,9 +125,9 @@ impl IngestDriver {
     }
 
     /// Runs until the queue is closed and everything in it has been appended.
-    pub(crate) async fn run(mut self, mut inputs: DriverInputs) {
+    pub(crate) async fn run(mut self, mut inputs: DriverReceivers) {
         let mut is_queue_open = true;
-        let time_slice = TimeSlice::new(&self.settings);
+        let time_slice = IngestThreadYielder::new(&self.settings);
         let mut batch_timer = pin!(tokio::time::sleep_until(Instant::now()));
         let mut upkeep = tokio::time::interval(RENEWAL_INTERVAL);
         upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -312,14 +314,14 @@ impl IngestDriver {
         let renewal = self.publishers.renewal(&works);
         batch
             .commands
-            .extend(checks.iter().map(CursorCheck::command));
+            .extend(checks.iter().map(PendingCursorCheck::command));
         batch.commands.push(Command::RenewLease(renewal));
         self.start_append(batch, works, checks);
     }
 
     /// Returns the due checks that fit into the renewal's batch, if that `may_share`. The others get
     /// batches of their own, unless the last such batches are still in flight.
-    fn start_cursor_checks(&mut self, may_share: bool) -> Vec<CursorCheck> {
+    fn start_cursor_checks(&mut self, may_share: bool) -> Vec<PendingCursorCheck> {
         let per_batch = self.limits.cursor_checks();
         let mut due = self.publishers.due_cursor_checks().into_iter().peekable();
         let shared = due
@@ -330,13 +332,18 @@ impl IngestDriver {
         let are_checks_in_flight = self.appends.len() > self.appends_with_work;
         while !are_checks_in_flight && due.peek().is_some() {
             let checks: Vec<_> = due.by_ref().take(per_batch).collect();
-            let commands = checks.iter().map(CursorCheck::command).collect();
+            let commands = checks.iter().map(PendingCursorCheck::command).collect();
             self.start_append(Batch { commands }, Vec::new(), checks);
         }
         shared
     }
 
-    fn start_append(&mut self, batch: Batch, works: Vec<PublisherWork>, checks: Vec<CursorCheck>) {
+    fn start_append(
+        &mut self,
+        batch: Batch,
+        works: Vec<PublisherWork>,
+        checks: Vec<PendingCursorCheck>,
+    ) {
         let has_renewal = batch.renewal().is_some();
         let needs_leases = batch
             .commands
@@ -459,7 +466,7 @@ impl IngestDriver {
             tracing::error!(error = source, "one message exceeds what the store takes");
             self.metrics.messages.add("too_large", 1);
             for (_, work) in &mut works {
-                if let AppendWork::Messages(messages) = work {
+                if let PlannedStoreCommand::Messages(messages) = work {
                     for message in messages {
                         message.make_unreadable();
                     }

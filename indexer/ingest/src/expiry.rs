@@ -31,7 +31,7 @@ struct PublisherAbsence {
 }
 
 /// Tracks how long publishers have been without a connection.
-pub struct PublisherExpiry {
+pub struct AbsentPublisherTracker {
     /// Set if no other process writes to the store. All its publishers may then be removed, not
     /// only those that this ingestor has seen.
     stored: Option<StoredPublishers>,
@@ -39,7 +39,7 @@ pub struct PublisherExpiry {
     absent: BTreeMap<Publisher, PublisherAbsence>,
 }
 
-impl PublisherExpiry {
+impl AbsentPublisherTracker {
     pub fn new(after: Duration, stored: Option<StoredPublishers>) -> Self {
         Self {
             stored,
@@ -205,7 +205,7 @@ mod tests {
         let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
         let engine = named("10.0.0.1:8000");
         let heard_here = publish(&store, &engine, 0).await;
-        let mut expiry = PublisherExpiry::new(Duration::ZERO, None);
+        let mut expiry = AbsentPublisherTracker::new(Duration::ZERO, None);
         let absent = BTreeMap::from([(engine.clone(), heard_here)]);
         assert_eq!(expiry.due(absent, Instant::now()).len(), 1);
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn expiry_is_due_only_after_uninterrupted_absence() {
-        let mut expiry = PublisherExpiry::new(Duration::from_secs(10), None);
+        let mut expiry = AbsentPublisherTracker::new(Duration::from_secs(10), None);
         let (a, b) = (named("a"), named("b"));
         let start = Instant::now();
         let mut due = |absent: &[&Publisher], seconds| {

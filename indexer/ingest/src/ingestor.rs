@@ -18,22 +18,24 @@ use tokio_util::task::TaskTracker;
 use crate::address::{AddressError, TcpAddress};
 use crate::append::StoreHealth;
 use crate::decode;
-use crate::driver::{DriverInputs, IngestDriver};
+use crate::driver::{DriverReceivers, IngestDriver};
 use crate::findings::Findings;
-use crate::lease::EngineAssignment;
+use crate::lease::EngineOwnerLeases;
 use crate::metrics::IngestMetrics;
 use crate::monitor::IngestorHandle;
 use crate::pool::PoolFollower;
-use crate::publishers::{PublisherView, Publishers};
+use crate::publishers::{PublisherStatusSnapshot, Publishers};
 use crate::random;
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
-use crate::receive::{ReceiveContext, accept_engines};
+use crate::receive::{SharedReceiverResources, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::translate::models::hash_rules;
-use crate::translate::{HashSettingsProbe, OffloadedLimits, PayloadSettings, TranslateContext};
+use crate::translate::{
+    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, SharedTranslatorResources,
+};
 use crate::zmtp::{MessageLimits, SharedMemoryBudget};
 
 /// Capacity of the channel from monitors to the driver.
@@ -93,7 +95,7 @@ impl Ingestor {
             let (queue, inbound) = QueueSender::new(&config, &metrics);
             let payloads = payload_settings(&config);
             let keep_originals = Arc::clone(&payloads.keep_originals);
-            let receive = Arc::new(ReceiveContext {
+            let receive = Arc::new(SharedReceiverResources {
                 queue,
                 metrics: metrics.clone(),
                 findings: findings.clone(),
@@ -114,7 +116,7 @@ impl Ingestor {
             let health = Arc::new(StoreHealth::default());
             let context = translate_context(&config, &findings, &metrics);
             let config = Arc::new(config);
-            let (division, divided) = watch::channel(EngineAssignment::default());
+            let (division, divided) = watch::channel(EngineOwnerLeases::default());
             let id = IngestorId::from_random(random::number());
             let driver = IngestDriver::new(
                 Arc::clone(&config),
@@ -125,7 +127,7 @@ impl Ingestor {
                 Publishers::new(id, Arc::clone(&config), context, replayer),
                 division,
             );
-            let driver = tokio::spawn(driver.run(DriverInputs {
+            let driver = tokio::spawn(driver.run(DriverReceivers {
                 inbound,
                 replayed,
                 monitor,
@@ -183,7 +185,7 @@ impl Ingestor {
     }
 
     /// As [`IngestorHandle::publishers`].
-    pub async fn publishers(&self) -> Vec<PublisherView> {
+    pub async fn publishers(&self) -> Vec<PublisherStatusSnapshot> {
         self.monitor.publishers().await
     }
 
@@ -222,8 +224,8 @@ impl Drop for Ingestor {
     }
 }
 
-fn payload_settings(config: &IngestSettings) -> PayloadSettings {
-    PayloadSettings {
+fn payload_settings(config: &IngestSettings) -> PayloadDecodeSettings {
+    PayloadDecodeSettings {
         limits: decode::DecodeLimits {
             payload_bytes: config.message_bytes,
             ..Default::default()
@@ -236,17 +238,18 @@ fn translate_context(
     config: &IngestSettings,
     findings: &Findings,
     metrics: &IngestMetrics,
-) -> TranslateContext {
+) -> SharedTranslatorResources {
     let probe = HashSettingsProbe::new(hash_rules(&config.models));
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
-    let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
+    let mut context =
+        SharedTranslatorResources::new(findings.clone(), metrics.clone(), probe, offloaded);
     context.older_readers = config.older_readers;
     context
 }
 
 async fn listen(
     config: &IngestSettings,
-    context: &Arc<ReceiveContext>,
+    context: &Arc<SharedReceiverResources>,
     tasks: &TaskTracker,
 ) -> Result<Vec<SocketAddr>, StartError> {
     let mut bound = Vec::new();
@@ -275,7 +278,7 @@ async fn listen(
 
 fn dial(
     config: &IngestSettings,
-    context: &Arc<ReceiveContext>,
+    context: &Arc<SharedReceiverResources>,
     tasks: &TaskTracker,
 ) -> Result<(), StartError> {
     for connect in &config.connect {

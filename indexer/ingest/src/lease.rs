@@ -28,10 +28,10 @@ use proto_model::{
 };
 use tokio::time::Instant;
 
-use self::clock::StoreClock;
-pub(crate) use self::others::EngineAssignment;
+use self::clock::StoreClockEstimate;
+pub(crate) use self::others::EngineOwnerLeases;
 use self::others::OtherLeases;
-use crate::order::CrossCheckResult;
+use crate::order::LeaseCrossCheckVerdict;
 
 /// A publisher stops being heard when it was last up to date this long ago. That leaves time to
 /// connect again and read a replay.
@@ -48,7 +48,7 @@ const ENTRIES_MAX: usize = 20_000;
 const FINAL_NUMBER: u64 = 1 << 52;
 
 /// How up to date one publisher is when the lease is renewed.
-pub(crate) struct HeardStatus<'a> {
+pub(crate) struct PublisherFreshness<'a> {
     pub(crate) publisher: &'a Publisher,
     /// The store has everything that the engine had sent at this time.
     pub(crate) heard_at: Option<Instant>,
@@ -65,7 +65,7 @@ pub(crate) struct LeaseKeeper {
     number: u64,
     /// The number of the first renewal that says that the ingestor is stopping.
     leaving_from: Option<u64>,
-    entries: BTreeMap<Publisher, LeaseEntry>,
+    entries: BTreeMap<Publisher, LeasedPublisherLiveness>,
     /// The entries as the newest renewal listed them, and that list's version.
     list: Arc<[LeasedPublisher]>,
     version: u64,
@@ -77,12 +77,12 @@ pub(crate) struct LeaseKeeper {
     /// Whether the last renewal failed, as all do at a store of an older format.
     is_refused: bool,
     /// `None` until the store has answered.
-    clock: Option<StoreClock>,
+    clock: Option<StoreClockEstimate>,
     others: OtherLeases,
 }
 
 #[derive(Debug)]
-struct LeaseEntry {
+struct LeasedPublisherLiveness {
     /// `None` while the publisher is heard.
     unheard_since: Option<Timestamp>,
     /// The newest time at which it was heard, or else when it entered the lease.
@@ -142,7 +142,11 @@ impl LeaseKeeper {
     }
 
     /// The next renewal. `statuses` has every publisher that the ingestor knows.
-    pub(crate) fn renewal(&mut self, statuses: &[HeardStatus<'_>], now: Instant) -> LeaseRenewal {
+    pub(crate) fn renewal(
+        &mut self,
+        statuses: &[PublisherFreshness<'_>],
+        now: Instant,
+    ) -> LeaseRenewal {
         let Some(clock) = self.clock else {
             return self.greeting(now);
         };
@@ -175,7 +179,7 @@ impl LeaseKeeper {
     /// Takes the store's answer. Returns the publishers that are another ingestor's from now on.
     pub(crate) fn answered(&mut self, table: LeaseTable, now: Instant) -> Vec<Publisher> {
         let asked_at = self.renewed_at.unwrap_or(now);
-        let clock = StoreClock::after_answer(self.clock, asked_at, table.now, now);
+        let clock = StoreClockEstimate::after_answer(self.clock, asked_at, table.now, now);
         self.clock = Some(clock);
         self.is_in_flight = false;
         self.is_refused = false;
@@ -205,10 +209,14 @@ impl LeaseKeeper {
     }
 
     /// What the other ingestors say of a publisher, for the time after `since`.
-    pub(crate) fn cross_check(&self, publisher: &Publisher, since: Instant) -> CrossCheckResult {
+    pub(crate) fn cross_check(
+        &self,
+        publisher: &Publisher,
+        since: Instant,
+    ) -> LeaseCrossCheckVerdict {
         match self.clock {
             Some(clock) => self.others.cross_check(publisher, since, clock),
-            None => CrossCheckResult::NobodyHears,
+            None => LeaseCrossCheckVerdict::NobodyHears,
         }
     }
 
@@ -270,14 +278,14 @@ impl LeaseKeeper {
         self.stop_hearing(publisher, now);
     }
 
-    /// The publisher has no [`HeardStatus`] from now on.
+    /// The publisher has no [`PublisherFreshness`] from now on.
     pub(crate) fn stop_hearing(&mut self, publisher: &Publisher, now: Instant) {
         if let Some(entry) = self.entries.get_mut(publisher) {
-            *entry = LeaseEntry::unheard(entry.heard_at, now);
+            *entry = LeasedPublisherLiveness::unheard(entry.heard_at, now);
         }
     }
 
-    pub(crate) fn division(&self) -> EngineAssignment {
+    pub(crate) fn division(&self) -> EngineOwnerLeases {
         self.others.division()
     }
 
@@ -301,7 +309,7 @@ impl LeaseKeeper {
     /// could take over. Call this after the store's answer, because a successor may have started
     /// just now.
     pub(crate) fn is_handed_over(&self) -> bool {
-        let is_awaited = |(publisher, entry): (&Publisher, &LeaseEntry)| {
+        let is_awaited = |(publisher, entry): (&Publisher, &LeasedPublisherLiveness)| {
             entry.is_heard() && entry.is_dialled && !self.others.successor_hears(publisher)
         };
         let has_announced_leaving = self.leaving_from.is_some_and(|first| first <= self.number);
@@ -326,10 +334,15 @@ impl LeaseKeeper {
         }
     }
 
-    fn update_entry(&mut self, status: &HeardStatus<'_>, clock: StoreClock, now: Instant) {
+    fn update_entry(
+        &mut self,
+        status: &PublisherFreshness<'_>,
+        clock: StoreClockEstimate,
+        now: Instant,
+    ) {
         let publisher = status.publisher;
         if !self.entries.contains_key(publisher) {
-            let entry = LeaseEntry::unheard(clock.at_least(now), now);
+            let entry = LeasedPublisherLiveness::unheard(clock.at_least(now), now);
             self.entries.insert(publisher.clone(), entry);
         }
         let Some(entry) = self.entries.get_mut(publisher) else {
@@ -397,7 +410,7 @@ impl LeaseKeeper {
                 let since = listed.unheard_since.unwrap_or(lease.term.heard_at);
                 self.entries
                     .entry(listed.publisher.clone())
-                    .or_insert_with(|| LeaseEntry::unheard(since, now));
+                    .or_insert_with(|| LeasedPublisherLiveness::unheard(since, now));
             }
         }
     }
@@ -410,7 +423,7 @@ impl LeaseKeeper {
             let result = entry
                 .disconnected_at
                 .map(|since| self.cross_check(publisher, since));
-            if result == Some(CrossCheckResult::HeardElsewhere) {
+            if result == Some(LeaseCrossCheckVerdict::HeardElsewhere) {
                 released.push(publisher.clone());
             }
         }
@@ -422,7 +435,7 @@ impl LeaseKeeper {
     }
 }
 
-impl LeaseEntry {
+impl LeasedPublisherLiveness {
     fn unheard(since: Timestamp, now: Instant) -> Self {
         Self {
             unheard_since: Some(since),

@@ -56,15 +56,15 @@ use simulation::{network, random};
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use compat::claims_route;
-pub use expiry::{PublisherExpiry, StoredPublishers};
+pub use expiry::{AbsentPublisherTracker, StoredPublishers};
 pub use findings::{Finding, FindingKind, FindingText, Findings};
 pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
 pub use monitor::IngestorHandle;
 pub use pool_engine::{
-    EngineCondition, EngineOutage, EventSocket, FollowedPool, PoolEngine, RankSockets,
+    EngineCondition, EngineOutage, EventSocketAvailability, FollowedPool, PoolEngine, RankSockets,
 };
-pub use publishers::PublisherView;
+pub use publishers::PublisherStatusSnapshot;
 pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,

@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::driver::DriverRequest;
 use crate::findings::Findings;
-use crate::lease::EngineAssignment;
+use crate::lease::EngineOwnerLeases;
 use crate::pool_engine::{FollowedPool, PoolEngine};
-use crate::publishers::PublisherView;
+use crate::publishers::PublisherStatusSnapshot;
 use crate::settings::ModelSettings;
 use crate::translate::models::hash_rules;
 
@@ -22,7 +22,7 @@ pub struct IngestorHandle {
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) engines: watch::Sender<Arc<[PoolEngine]>>,
     pub(crate) followed: watch::Receiver<Arc<FollowedPool>>,
-    pub(crate) division: watch::Receiver<EngineAssignment>,
+    pub(crate) division: watch::Receiver<EngineOwnerLeases>,
     pub(crate) keep_originals: Arc<AtomicBool>,
 }
 
@@ -33,7 +33,7 @@ impl IngestorHandle {
     }
 
     /// All known publishers, sorted. Empty once the ingestor has ended.
-    pub async fn publishers(&self) -> Vec<PublisherView> {
+    pub async fn publishers(&self) -> Vec<PublisherStatusSnapshot> {
         let (answer, views) = oneshot::channel();
         let request = DriverRequest::Publishers(answer);
         if self.requests.send(request).await.is_err() {

@@ -79,16 +79,16 @@ mod work;
 use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::translate::pending::PendingMessage;
-pub(crate) use downgrade::CrossCheckResult;
+pub(crate) use downgrade::LeaseCrossCheckVerdict;
 use downgrade::PendingDowngrade;
-use hearing::HeardProgress;
+use hearing::PublisherFreshnessTracker;
 use live_order::{LiveMessageVerdict, RecentLiveMessages};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
 use verification::PendingCursorRead;
 pub(crate) use verification::has_same_messages;
-use work::{AppendStep, HeldMessages, ReadyQueue};
-pub(crate) use work::{AppendWork, SequencerNote};
+use work::{AppendQueueItem, HeldMessages, ReadyQueue};
+pub(crate) use work::{PlannedStoreCommand, SequencerDiagnosticEvent};
 
 /// The sequence that marks the end of a replay and numbers no message.
 const END_MARK: u64 = u64::MAX;
@@ -198,14 +198,14 @@ pub(crate) struct Sequencer {
     stale_detector: StaleSequenceDetector,
 
     // The lease protocol (modules `hearing`, `verification` and `downgrade`).
-    confirmation: HeardProgress,
+    confirmation: PublisherFreshnessTracker,
     verification: Option<PendingCursorRead>,
     downgrade: PendingDowngrade,
 
     // Output that the driver has yet to take.
     replay_to_start: Option<ReplayRequest>,
     pause_to_start: Option<u64>,
-    notes: Vec<SequencerNote>,
+    notes: Vec<SequencerDiagnosticEvent>,
 }
 
 impl Sequencer {
@@ -234,7 +234,7 @@ impl Sequencer {
             was_exact_before_absence: false,
             stale_detector: StaleSequenceDetector::default(),
 
-            confirmation: HeardProgress::default(),
+            confirmation: PublisherFreshnessTracker::default(),
             verification: None,
             downgrade: PendingDowngrade::default(),
 
@@ -282,7 +282,7 @@ impl Sequencer {
     pub(crate) fn live(&mut self, mut pending: PendingMessage, alone: bool, has_capacity: bool) {
         let message = &pending.message;
         if message.sequence == END_MARK {
-            return self.notes.push(SequencerNote::EndMark);
+            return self.notes.push(SequencerDiagnosticEvent::EndMark);
         }
 
         self.is_only_connection = alone;
@@ -296,7 +296,9 @@ impl Sequencer {
             .live_order
             .classify(message.sequence, message.timestamp, message.stream, alone)
         {
-            LiveMessageVerdict::Duplicate => return self.notes.push(SequencerNote::LiveDuplicate),
+            LiveMessageVerdict::Duplicate => {
+                return self.notes.push(SequencerDiagnosticEvent::LiveDuplicate);
+            }
             LiveMessageVerdict::ClockWentBack => {
                 self.awaits_first_message = false;
                 self.stale_detector.reset_for(message.sequence);
@@ -317,7 +319,7 @@ impl Sequencer {
         self.confirmation.lacks_replay = false;
         self.confirmation.dropped = None;
         if matches!(self.phase, SequencerPhase::Live) {
-            self.ready.push_back(AppendStep::Message(pending));
+            self.ready.push_back(AppendQueueItem::Message(pending));
         } else {
             self.hold_one(pending, self.held_limit(), has_capacity);
         }
@@ -333,7 +335,7 @@ impl Sequencer {
     fn hold_one(&mut self, pending: PendingMessage, limit: usize, has_capacity: bool) {
         let sequence = pending.message.sequence;
         if !self.held.push(pending, limit, has_capacity) {
-            self.notes.push(SequencerNote::HeldDropped);
+            self.notes.push(SequencerDiagnosticEvent::HeldDropped);
             self.confirmation.dropped = Some(sequence);
         }
     }
@@ -348,44 +350,50 @@ impl Sequencer {
     }
 
     /// Handles the outcome of an appended command.
-    pub(crate) fn done(&mut self, work: AppendWork, outcome: &Outcome) {
+    pub(crate) fn done(&mut self, work: PlannedStoreCommand, outcome: &Outcome) {
         self.is_command_in_flight = false;
         self.restart_cross_check();
-        if outcome.restarted && matches!(work, AppendWork::Messages(_)) {
-            self.notes.push(SequencerNote::Restarted);
+        if outcome.restarted && matches!(work, PlannedStoreCommand::Messages(_)) {
+            self.notes.push(SequencerDiagnosticEvent::Restarted);
         }
 
         let before = self.cursor();
         self.update_cursor(outcome.cursor);
         if outcome.refused.is_some() {
-            self.notes.push(SequencerNote::Refused);
+            self.notes.push(SequencerDiagnosticEvent::Refused);
             return self.give_up_messages();
         }
 
         let is_unexplained = match work {
-            AppendWork::Gap { .. } => !has_same_messages(outcome.cursor, before),
-            AppendWork::Reset { .. } | AppendWork::Restart { .. } => self.expected() > 0,
-            AppendWork::AskCursor | AppendWork::Messages(_) => false,
+            PlannedStoreCommand::Gap { .. } => !has_same_messages(outcome.cursor, before),
+            PlannedStoreCommand::Reset { .. } | PlannedStoreCommand::Restart { .. } => {
+                self.expected() > 0
+            }
+            PlannedStoreCommand::AskCursor | PlannedStoreCommand::Messages(_) => false,
         };
         match work {
-            AppendWork::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
-            AppendWork::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
+            PlannedStoreCommand::AskCursor if self.rechecks_gap() => self.finish_recheck(before),
+            PlannedStoreCommand::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
                 self.compare_cursor(before);
             }
-            AppendWork::AskCursor => {
+            PlannedStoreCommand::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
                 {
                     self.replay_or_pause(before);
                 }
             }
-            AppendWork::Gap { next, .. } => {
+            PlannedStoreCommand::Gap { next, .. } => {
                 // An empty gap leaves the expected sequence missing, so its failed replay still
                 // counts.
                 self.failed_replay.take_if(|(expected, _)| *expected < next);
             }
-            AppendWork::Reset { .. } | AppendWork::Restart { .. } => self.after_reset(),
-            AppendWork::Messages(messages) => self.messages_done(messages, outcome, before),
+            PlannedStoreCommand::Reset { .. } | PlannedStoreCommand::Restart { .. } => {
+                self.after_reset()
+            }
+            PlannedStoreCommand::Messages(messages) => {
+                self.messages_done(messages, outcome, before)
+            }
         }
 
         if is_unexplained {
@@ -406,7 +414,7 @@ impl Sequencer {
 
         let was_suspect = self.cursor().is_some_and(|old| old.trust <= Trust::Suspect);
         if was_suspect && cursor.is_some_and(|new| new.trust == Trust::Partial) {
-            self.notes.push(SequencerNote::Revalidated);
+            self.notes.push(SequencerDiagnosticEvent::Revalidated);
         }
         self.cursor = Some(cursor);
     }
@@ -444,7 +452,7 @@ impl Sequencer {
     }
 
     /// The notes since the last call.
-    pub(crate) fn take_notes(&mut self) -> Vec<SequencerNote> {
+    pub(crate) fn take_notes(&mut self) -> Vec<SequencerDiagnosticEvent> {
         std::mem::take(&mut self.notes)
     }
 

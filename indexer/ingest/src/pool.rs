@@ -17,11 +17,11 @@ use tokio_util::sync::CancellationToken;
 use self::plan::{Subscription, SubscriptionPlan, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
 use crate::findings::{FindingKind, FindingText};
-use crate::lease::EngineAssignment;
+use crate::lease::EngineOwnerLeases;
 use crate::monitor::IngestorHandle;
 use crate::pool_engine::{FollowedPool, PoolEngine};
 use crate::random::{self, HashState};
-use crate::receive::ReceiveContext;
+use crate::receive::SharedReceiverResources;
 use crate::receive::dial::Redialler;
 use crate::receive::queue::ConnectionEvent;
 use crate::receive::resolver::PublisherResolver;
@@ -31,20 +31,20 @@ use crate::settings::IngestSettings;
 const RANKS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct PoolFollower {
-    context: Arc<ReceiveContext>,
+    context: Arc<SharedReceiverResources>,
     settings: Arc<IngestSettings>,
     /// The ingestor's own sockets.
     bound: Vec<SocketAddr>,
     monitor: IngestorHandle,
     engines: Arc<[PoolEngine]>,
-    connections: HashMap<Subscription, Connection, HashState>,
+    connections: HashMap<Subscription, SubscriptionTaskHandle, HashState>,
     /// The findings that are currently reported, by their subjects.
     reported: BTreeMap<FindingKind, BTreeMap<String, FindingText>>,
     /// The engines that lacked ranks at the last check. Ranks connect one after the other.
     incomplete: BTreeSet<String>,
 }
 
-struct Connection {
+struct SubscriptionTaskHandle {
     /// Where the next attempt looks for the rank.
     sockets: watch::Sender<Vec<SocketAddr>>,
     remote: watch::Receiver<Option<SocketAddr>>,
@@ -52,7 +52,7 @@ struct Connection {
     task: JoinHandle<()>,
 }
 
-impl Connection {
+impl SubscriptionTaskHandle {
     /// A node that has left the list may be another engine's.
     fn stays_within(&self, sockets: &[SocketAddr]) -> bool {
         let remote = *self.remote.borrow();
@@ -62,7 +62,7 @@ impl Connection {
 
 impl PoolFollower {
     pub(crate) fn new(
-        context: Arc<ReceiveContext>,
+        context: Arc<SharedReceiverResources>,
         settings: Arc<IngestSettings>,
         bound: Vec<SocketAddr>,
         monitor: IngestorHandle,
@@ -83,7 +83,7 @@ impl PoolFollower {
     pub(crate) async fn run(
         mut self,
         mut pool: watch::Receiver<Arc<[PoolEngine]>>,
-        mut division: watch::Receiver<EngineAssignment>,
+        mut division: watch::Receiver<EngineOwnerLeases>,
         followed: watch::Sender<Arc<FollowedPool>>,
     ) {
         let mut configured = self.context.configured.subscribe();
@@ -144,7 +144,7 @@ impl PoolFollower {
                 !sockets.is_some_and(|sockets| connection.stays_within(sockets))
             })
             .collect();
-        for (subscription, Connection { stop, task, .. }) in ended {
+        for (subscription, SubscriptionTaskHandle { stop, task, .. }) in ended {
             stop.cancel();
             // The driver must learn of the end before anything that follows.
             task.await.ok();
@@ -195,7 +195,11 @@ impl PoolFollower {
         endpoints
     }
 
-    fn connect(&self, subscription: &Subscription, sockets: Vec<SocketAddr>) -> Connection {
+    fn connect(
+        &self,
+        subscription: &Subscription,
+        sockets: Vec<SocketAddr>,
+    ) -> SubscriptionTaskHandle {
         let Subscription {
             publisher,
             model,
@@ -223,7 +227,7 @@ impl PoolFollower {
             let sockets = || current.borrow().clone();
             dialler.stay_connected(&context, &resolver, sockets).await;
         });
-        Connection {
+        SubscriptionTaskHandle {
             sockets,
             remote,
             stop,

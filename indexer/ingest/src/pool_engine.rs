@@ -68,7 +68,7 @@ pub struct EngineCondition {
     pub name: Option<String>,
     pub is_draining: bool,
     pub outage: Option<EngineOutage>,
-    pub event_socket: EventSocket,
+    pub event_socket: EventSocketAvailability,
 }
 
 /// Why an engine does not answer, in the words of the engine monitor.
@@ -82,7 +82,7 @@ pub struct EngineOutage {
 /// What an engine answers when it is asked where it publishes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EventSocket {
+pub enum EventSocketAvailability {
     /// On one of the engine's nodes.
     Own,
     /// At an IP address that the pool does not list for the engine.

@@ -9,9 +9,9 @@ mod lease;
 mod spacing;
 mod tracked;
 
-pub(crate) use cursor_checks::CursorCheck;
-pub(crate) use idle::IdleCheckResult;
-pub use tracked::PublisherView;
+pub(crate) use cursor_checks::PendingCursorCheck;
+pub(crate) use idle::IdleCursorCheckResult;
+pub use tracked::PublisherStatusSnapshot;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,19 +24,19 @@ use crate::address::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{FindingKind, FindingText};
 use crate::lease::LeaseKeeper;
-use crate::order::{AppendWork, CrossCheckResult, ReplayEnd};
+use crate::order::{LeaseCrossCheckVerdict, PlannedStoreCommand, ReplayEnd};
 use crate::random::HashState;
 use crate::receive::queue::{ConnectionId, MessageBurst, PublisherMessages, share_bytes};
-use crate::receive::resolver::PublisherStream;
-use crate::replay::{ReplayReport, ReplayUpdate, Replayer};
+use crate::receive::resolver::PublisherStreamDescriptor;
+use crate::replay::{ReplayUpdate, ReplayUpdateEnvelope, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
-use crate::translate::{HashSettingsProbe, TranslateContext, Translator};
-use crate::zmtp::Reservation;
+use crate::translate::{HashSettingsProbe, SharedTranslatorResources, Translator};
+use crate::zmtp::MemoryReservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
-use spacing::{BUSY_BATCH_INTERVAL, BatchSpacing};
+use spacing::{AppendBatchPacer, BUSY_BATCH_INTERVAL};
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -58,7 +58,7 @@ const EVICTION_CANDIDATES: usize = 16;
 /// All publishers of an ingestor. Only the driver has them.
 pub(crate) struct Publishers {
     settings: Arc<IngestSettings>,
-    context: TranslateContext,
+    context: SharedTranslatorResources,
     models: Models,
     replayer: Replayer,
     known: HashMap<Arc<Publisher>, TrackedPublisher, HashState>,
@@ -73,7 +73,7 @@ pub(crate) struct Publishers {
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
     last_batch_at: Instant,
-    spacing: BatchSpacing,
+    spacing: AppendBatchPacer,
     lease: LeaseKeeper,
     wants_renewal: bool,
     /// Whether the ingestor is stopping, and has read a connection to its end.
@@ -87,7 +87,7 @@ pub(crate) struct Publishers {
 }
 
 /// A limit that one more publisher would exceed.
-struct PublisherLimit {
+struct ExceededPublisherLimit {
     /// The subject of the finding.
     subject: String,
     limit: usize,
@@ -99,13 +99,13 @@ impl Publishers {
     pub(crate) fn new(
         id: IngestorId,
         settings: Arc<IngestSettings>,
-        context: TranslateContext,
+        context: SharedTranslatorResources,
         replayer: Replayer,
     ) -> Self {
         Self {
             models: Models::new(&settings.models),
             lease: LeaseKeeper::new(id, settings.is_alone),
-            spacing: BatchSpacing::new(share_bytes(&settings), Instant::now()),
+            spacing: AppendBatchPacer::new(share_bytes(&settings), Instant::now()),
             wants_renewal: true,
             has_drained: false,
             waiting: Vec::new(),
@@ -141,7 +141,7 @@ impl Publishers {
     }
 
     /// In order of their names.
-    pub(crate) fn views(&self) -> Vec<PublisherView> {
+    pub(crate) fn views(&self) -> Vec<PublisherStatusSnapshot> {
         // Thousands are sorted every second, and these keys compare much faster than the names.
         let mut sorted: Vec<_> = self.known.iter().collect();
         sorted.sort_by_cached_key(|&(name, _)| {
@@ -165,7 +165,12 @@ impl Publishers {
         drop(burst.permit);
     }
 
-    fn live_run(&mut self, connection: ConnectionId, run: PublisherMessages, share: Reservation) {
+    fn live_run(
+        &mut self,
+        connection: ConnectionId,
+        run: PublisherMessages,
+        share: MemoryReservation,
+    ) {
         let publisher = match self.admit(connection, &run.stream) {
             Ok(publisher) => publisher,
             Err(full) => {
@@ -213,7 +218,7 @@ impl Publishers {
         });
     }
 
-    pub(crate) fn replayed(&mut self, replayed: ReplayReport) {
+    pub(crate) fn replayed(&mut self, replayed: ReplayUpdateEnvelope) {
         let run = replayed.run;
         let publisher = &replayed.publisher;
         if matches!(replayed.update, ReplayUpdate::Absent) {
@@ -331,8 +336,8 @@ impl Publishers {
     fn admit(
         &mut self,
         connection: ConnectionId,
-        stream: &PublisherStream,
-    ) -> Result<Arc<Publisher>, PublisherLimit> {
+        stream: &PublisherStreamDescriptor,
+    ) -> Result<Arc<Publisher>, ExceededPublisherLimit> {
         let known = self.known.get_key_value(&stream.publisher);
         let has_same_model = known.is_some_and(|(_, known)| {
             let name = &*known.translator.model().name;
@@ -356,7 +361,7 @@ impl Publishers {
                 self.change_model(&known, &stream.model);
                 known
             }
-            None => self.add(stream).ok_or_else(|| PublisherLimit {
+            None => self.add(stream).ok_or_else(|| ExceededPublisherLimit {
                 subject: INGESTOR.to_owned(),
                 limit: self.settings.publishers,
                 whose: "",
@@ -370,11 +375,14 @@ impl Publishers {
     }
 
     /// Fails if the connection may not deliver one more publisher.
-    fn check_connection_limit(&self, connection: ConnectionId) -> Result<(), PublisherLimit> {
+    fn check_connection_limit(
+        &self,
+        connection: ConnectionId,
+    ) -> Result<(), ExceededPublisherLimit> {
         let limit = self.settings.publishers_per_connection();
         let open = self.connections.get(&connection);
         if open.is_some_and(|open| open.publishers.len() >= limit) {
-            return Err(PublisherLimit {
+            return Err(ExceededPublisherLimit {
                 subject: connection.remote.to_string(),
                 limit,
                 whose: " of one connection",
@@ -404,7 +412,7 @@ impl Publishers {
     }
 
     /// Adds the stream's publisher. `None` if the table is full and no publisher can be evicted.
-    fn add(&mut self, stream: &PublisherStream) -> Option<Arc<Publisher>> {
+    fn add(&mut self, stream: &PublisherStreamDescriptor) -> Option<Arc<Publisher>> {
         if self.known.len() >= self.settings.publishers {
             let evicted = self
                 .disconnected
@@ -459,8 +467,8 @@ impl Publishers {
     }
 
     /// Reports a full table once for all publishers, because senders choose their names.
-    fn refuse(&self, stream: &PublisherStream, full: &PublisherLimit) {
-        let PublisherLimit { limit, whose, .. } = full;
+    fn refuse(&self, stream: &PublisherStreamDescriptor, full: &ExceededPublisherLimit) {
+        let ExceededPublisherLimit { limit, whose, .. } = full;
         self.context.metrics.messages.add("refused", 1);
 
         let describe = || FindingText {
@@ -480,7 +488,7 @@ impl Publishers {
     fn update<R>(
         &mut self,
         publisher: &Arc<Publisher>,
-        change: impl FnOnce(&mut TrackedPublisher, &TranslateContext) -> R,
+        change: impl FnOnce(&mut TrackedPublisher, &SharedTranslatorResources) -> R,
     ) -> Option<R> {
         let known = self.known.get_mut(publisher)?;
         let metrics = &self.context.metrics;
@@ -498,7 +506,7 @@ impl Publishers {
         } else {
             known
                 .sequencer
-                .apply_cross_check(CrossCheckResult::NobodyHears);
+                .apply_cross_check(LeaseCrossCheckVerdict::NobodyHears);
         }
 
         let ready = known.sequencer.ready_bytes();
@@ -589,4 +597,4 @@ fn start_replay_tasks(
 }
 
 /// One publisher's part of a batch.
-pub(crate) type PublisherWork = (Arc<Publisher>, AppendWork);
+pub(crate) type PublisherWork = (Arc<Publisher>, PlannedStoreCommand);

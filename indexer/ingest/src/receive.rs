@@ -23,13 +23,13 @@ use crate::decode::parse_live;
 use crate::findings::{FindingKind, FindingText, Findings};
 use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
-use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
+use crate::translate::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use crate::zmtp::{
-    ConnectingSide, Frames, MessageLimits, MessageOrHeartbeat, Reservation, SharedMemoryBudget,
-    SocketType, ZmtpConnection, ZmtpError,
+    ConnectingSide, Frames, MemoryReservation, MessageLimits, MessageOrHeartbeat,
+    SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
 use queue::{ConnectionEvent, ConnectionId, MessageBurst, PublisherMessages, QueueSender};
-use resolver::{LastStreamCache, PublisherResolver, PublisherStream};
+use resolver::{LastStreamCache, PublisherResolver, PublisherStreamDescriptor};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,11 +42,11 @@ const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// What all connections share.
 #[derive(Debug)]
-pub(crate) struct ReceiveContext {
+pub(crate) struct SharedReceiverResources {
     pub(crate) queue: QueueSender,
     pub(crate) metrics: IngestMetrics,
     pub(crate) findings: Findings,
-    pub(crate) payloads: PayloadSettings,
+    pub(crate) payloads: PayloadDecodeSettings,
     pub(crate) limits: MessageLimits,
     /// The memory budget for large messages that are being received.
     pub(crate) receiving: SharedMemoryBudget,
@@ -58,7 +58,7 @@ pub(crate) struct ReceiveContext {
 
 /// Accepts engines until the ingestor stops. A misbehaving sender ends only its own connection.
 pub(crate) async fn accept_engines(
-    context: Arc<ReceiveContext>,
+    context: Arc<SharedReceiverResources>,
     listener: TcpListener,
     resolver: Arc<PublisherResolver>,
     limit: usize,
@@ -92,7 +92,7 @@ pub(crate) async fn accept_engines(
     }
 }
 
-impl ReceiveContext {
+impl SharedReceiverResources {
     /// Performs the handshake with an engine that has connected, and receives from the engine.
     async fn serve_accepted(
         &self,
@@ -215,7 +215,7 @@ impl ReceiveContext {
 }
 
 struct Receiver<'a> {
-    context: &'a ReceiveContext,
+    context: &'a SharedReceiverResources,
     resolver: &'a PublisherResolver,
     id: ConnectionId,
     share: SharedMemoryBudget,
@@ -287,8 +287,12 @@ impl Receiver<'_> {
     }
 
     /// Decodes and queues messages. False if the driver has ended.
-    async fn forward(&mut self, messages: Vec<Frames>, reservation: Option<Reservation>) -> bool {
-        let ReceiveContext { metrics, queue, .. } = self.context;
+    async fn forward(
+        &mut self,
+        messages: Vec<Frames>,
+        reservation: Option<MemoryReservation>,
+    ) -> bool {
+        let SharedReceiverResources { metrics, queue, .. } = self.context;
         let size: usize = messages.iter().flatten().map(Bytes::len).sum();
         metrics.received.inc_by(messages.len() as u64);
         metrics.received_bytes.inc_by(size as u64);
@@ -325,7 +329,10 @@ impl Receiver<'_> {
     }
 
     /// `None` if the message belongs to no publisher, which is reported.
-    fn decode(&mut self, frames: &[Bytes]) -> Option<(Arc<PublisherStream>, ReceivedMessage)> {
+    fn decode(
+        &mut self,
+        frames: &[Bytes],
+    ) -> Option<(Arc<PublisherStreamDescriptor>, ReceivedMessage)> {
         let frame = match parse_live(frames) {
             Ok(frame) => frame,
             Err(error) => {

@@ -29,9 +29,9 @@ use crate::network;
 use crate::order::{ReplayEnd, ReplayRequest};
 use crate::random;
 use crate::settings::IngestSettings;
-use crate::translate::{PayloadReader, PayloadSettings, ReceivedMessage};
+use crate::translate::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use crate::zmtp::{
-    MessageLimits, Reservation, SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
+    MemoryReservation, MessageLimits, SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
 use fairness::{PerHostLimit, ReplayWaitBudget};
 
@@ -64,12 +64,12 @@ const PROBE: ReplayRequest = ReplayRequest {
 
 /// A replay's report to the driver.
 #[derive(Debug)]
-pub(crate) struct ReplayReport {
+pub(crate) struct ReplayUpdateEnvelope {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) run: u64,
     pub(crate) update: ReplayUpdate,
     /// The message's share of the queue's byte budget.
-    _reservation: Option<Reservation>,
+    _reservation: Option<MemoryReservation>,
 }
 
 #[derive(Debug)]
@@ -128,11 +128,11 @@ pub(crate) struct Replayer {
     receiving: SharedMemoryBudget,
     /// For messages that the driver has not taken yet.
     queue: SharedMemoryBudget,
-    payloads: PayloadSettings,
+    payloads: PayloadDecodeSettings,
     timeout: Duration,
     pause: Backoff,
     backoff: Backoff,
-    updates: mpsc::Sender<ReplayReport>,
+    updates: mpsc::Sender<ReplayUpdateEnvelope>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -141,10 +141,10 @@ impl Replayer {
     /// No replay is started after `stop`.
     pub(crate) fn new(
         settings: &IngestSettings,
-        payloads: PayloadSettings,
+        payloads: PayloadDecodeSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
-    ) -> (Self, mpsc::Receiver<ReplayReport>) {
+    ) -> (Self, mpsc::Receiver<ReplayUpdateEnvelope>) {
         let (updates, replayed) = mpsc::channel(REPLAY_QUEUE);
         let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
         let open = slots.saturating_mul(OPEN_PER_SLOT);
@@ -431,9 +431,9 @@ impl Replayer {
         publisher: &Arc<Publisher>,
         run: u64,
         update: ReplayUpdate,
-        reservation: Option<Reservation>,
+        reservation: Option<MemoryReservation>,
     ) -> Result<(), ReplayError> {
-        let replayed = ReplayReport {
+        let replayed = ReplayUpdateEnvelope {
             publisher: Arc::clone(publisher),
             run,
             update,

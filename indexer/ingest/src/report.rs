@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::findings::Finding;
 use crate::monitor::IngestorHandle;
 use crate::pool_engine::{EngineCondition, PoolEngine};
-use crate::publishers::PublisherView;
+use crate::publishers::PublisherStatusSnapshot;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct IngestReport {
@@ -120,7 +120,7 @@ impl ReportedFinding {
 }
 
 impl ReportedPublisher {
-    fn of(view: &PublisherView) -> Self {
+    fn of(view: &PublisherStatusSnapshot) -> Self {
         Self {
             publisher: view.publisher.to_string(),
             connections: view.connections,

@@ -36,13 +36,13 @@ use crate::findings::{FindingKind, Findings};
 use crate::metrics::IngestMetrics;
 use crate::settings::EngineKind;
 use crate::translate::pending::PendingMessage;
-use engine::{EngineTraits, KeySpaces};
+use engine::{KeySpaceInterner, ObservedEngineBehavior};
 use groups::{GroupClassifier, GroupEventAction};
-use hash_check::HashCheck;
+use hash_check::EngineHashVerifier;
 use hash_settings::FirstBlockHashes;
 pub(crate) use hash_settings::HashSettingsProbe;
 use hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
-pub(crate) use hashed::{PayloadReader, PayloadSettings, ReceivedMessage};
+pub(crate) use hashed::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use models::ModelRules;
 use offloaded::OffloadedBlocks;
 pub(crate) use offloaded::OffloadedLimits;
@@ -52,7 +52,7 @@ const DIGESTS: usize = 8192;
 
 /// What all publishers of an ingestor share.
 #[derive(Debug, Clone)]
-pub(crate) struct TranslateContext {
+pub(crate) struct SharedTranslatorResources {
     pub(crate) findings: Findings,
     pub(crate) metrics: IngestMetrics,
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
@@ -62,7 +62,7 @@ pub(crate) struct TranslateContext {
     offloaded: OffloadedLimits,
 }
 
-impl TranslateContext {
+impl SharedTranslatorResources {
     pub(crate) fn new(
         findings: Findings,
         metrics: IngestMetrics,
@@ -94,10 +94,10 @@ pub(crate) struct Translator {
     subject: String,
     model: Arc<ModelRules>,
     groups: GroupClassifier,
-    check: Option<HashCheck>,
-    spaces: KeySpaces,
+    check: Option<EngineHashVerifier>,
+    spaces: KeySpaceInterner,
     tiers: tiers::ObservedOffloadTiers,
-    engine: EngineTraits,
+    engine: ObservedEngineBehavior,
     offloaded: OffloadedBlocks,
     early: early::EarlyOffloadedBlocks,
     /// Whether another publisher has a different hash for the same first block.
@@ -116,10 +116,10 @@ impl Translator {
 
             model,
             groups: GroupClassifier::default(),
-            check: hasher.map(|hasher| HashCheck::new(hasher, DIGESTS)),
-            spaces: KeySpaces::default(),
+            check: hasher.map(|hasher| EngineHashVerifier::new(hasher, DIGESTS)),
+            spaces: KeySpaceInterner::default(),
             tiers: tiers::ObservedOffloadTiers::default(),
-            engine: EngineTraits::default(),
+            engine: ObservedEngineBehavior::default(),
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyOffloadedBlocks::default(),
             hashes_differ: false,
@@ -130,13 +130,17 @@ impl Translator {
 
     /// Marks this translator as the successor of `other`, after the publisher's model has changed.
     pub(crate) fn replacing(mut self, other: &Self) -> Self {
-        self.engine = EngineTraits::replacement();
+        self.engine = ObservedEngineBehavior::replacement();
         self.unreadable = other.unreadable;
         self
     }
 
     /// Takes reloaded settings, and withdraws the findings about those that have changed.
-    pub(crate) fn set_model(&mut self, model: Arc<ModelRules>, context: &TranslateContext) {
+    pub(crate) fn set_model(
+        &mut self,
+        model: Arc<ModelRules>,
+        context: &SharedTranslatorResources,
+    ) {
         if model.block_size != self.model.block_size {
             context
                 .findings
@@ -153,8 +157,8 @@ impl Translator {
                 .findings
                 .clear(FindingKind::HashMismatch, &self.subject);
             let hasher = model.hasher.clone();
-            self.check = hasher.map(|hasher| HashCheck::new(hasher, DIGESTS));
-            self.spaces = KeySpaces::default();
+            self.check = hasher.map(|hasher| EngineHashVerifier::new(hasher, DIGESTS));
+            self.spaces = KeySpaceInterner::default();
         }
 
         if model.indexes_like(&self.model) {
@@ -176,7 +180,7 @@ impl Translator {
     pub(crate) fn translate(
         &mut self,
         received: ReceivedMessage,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) -> PendingMessage {
         let mut pending = PendingMessage::new(&received, Arc::clone(&self.model.name));
         let metrics = &context.metrics;
@@ -240,7 +244,7 @@ impl Translator {
         &mut self,
         event: HashedEvent,
         pending: &mut PendingMessage,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let metrics = &context.metrics.events;
         let ignored = |medium: Medium| self.model.gpu_only && medium != Medium::Gpu;
@@ -291,7 +295,7 @@ impl Translator {
         &mut self,
         store: HashedStoreEvent,
         pending: &mut PendingMessage,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let metrics = &context.metrics.events;
         // For an ingestor that joins late, an empty store may be the only sign of a sparse group.
@@ -321,7 +325,7 @@ impl Translator {
         &mut self,
         store: HashedStoreEvent,
         pending: &mut PendingMessage,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let metrics = &context.metrics.events;
         let HashedStoreEvent {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::monitor::IngestorHandle;
-use crate::publishers::PublisherView;
+use crate::publishers::PublisherStatusSnapshot;
 
 /// How long the engines may take to name their sockets.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,12 +43,12 @@ async fn has_all_replays(monitor: &IngestorHandle, configured: usize) -> bool {
 }
 
 /// A replay ends when its last message has arrived, which may be several batches before the store has it.
-fn is_storing(view: &PublisherView) -> bool {
+fn is_storing(view: &PublisherStatusSnapshot) -> bool {
     let next = view.cursor.map_or(0, |cursor| cursor.next);
     view.replayed.is_some_and(|last| last >= next)
 }
 
 /// A publisher that the store has at message 0 was found empty, so it has nothing to fetch.
-fn is_fetching(view: &PublisherView) -> bool {
+fn is_fetching(view: &PublisherStatusSnapshot) -> bool {
     view.replaying && view.cursor.is_none_or(|cursor| cursor.next > 0)
 }

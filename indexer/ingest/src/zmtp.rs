@@ -92,9 +92,9 @@ pub(crate) struct SharedMemoryBudget {
 
 /// A reservation in a budget, released on drop.
 #[derive(Debug)]
-pub(crate) struct Reservation(OwnedSemaphorePermit);
+pub(crate) struct MemoryReservation(OwnedSemaphorePermit);
 
-impl Reservation {
+impl MemoryReservation {
     pub(crate) fn bytes(&self) -> usize {
         self.0.num_permits() * 1024
     }
@@ -117,21 +117,21 @@ impl SharedMemoryBudget {
 
     /// Reserves `bytes` without waiting. A request larger than the budget takes the whole budget,
     /// so that every request can succeed.
-    pub(crate) fn try_take(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_take(&self, bytes: usize) -> Option<MemoryReservation> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).try_acquire_many_owned(kib);
-        permit.ok().map(Reservation)
+        permit.ok().map(MemoryReservation)
     }
 
     /// Waits until `bytes` can be reserved. Never `None`, because the semaphore is never closed.
-    pub(crate) async fn take(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) async fn take(&self, bytes: usize) -> Option<MemoryReservation> {
         let kib = kib(bytes).min(self.total);
         let permit = Arc::clone(&self.kib).acquire_many_owned(kib).await;
-        permit.ok().map(Reservation)
+        permit.ok().map(MemoryReservation)
     }
 
     /// Makes `reservation` enough for `bytes`, waiting if it must grow.
-    pub(crate) async fn grow(&self, reservation: &mut Option<Reservation>, bytes: usize) {
+    pub(crate) async fn grow(&self, reservation: &mut Option<MemoryReservation>, bytes: usize) {
         let wanted = kib(bytes).min(self.total) as usize;
         let held = reservation
             .as_ref()

@@ -16,14 +16,14 @@ use proto_model::{Change, EngineHash, KeySpace, Medium, Message, Trust, marker_h
 use smallvec::SmallVec;
 
 use crate::parked::ParkedBlockCopy;
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::routes::MEDIUM;
 use crate::table::PREFETCHED_BLOCKS;
 
 /// One publisher while the messages of one command are applied to it.
 pub(crate) struct ChangeApplier<'a, 'c> {
     pub(crate) state: &'a mut PublisherState,
-    pub(crate) context: &'a mut ApplyContext<'c>,
+    pub(crate) context: &'a mut BorrowedIndexFields<'c>,
     /// The command's spaces, and their indexes in the publisher's list once looked up.
     pub(crate) spaces: &'a [KeySpace],
     pub(crate) indexes: SmallVec<[Option<u16>; 4]>,
@@ -33,7 +33,7 @@ pub(crate) struct ChangeApplier<'a, 'c> {
 
 /// Where copies are removed, and why.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RemovalTarget {
+pub(crate) struct RemovalLocationAndCause {
     pub(crate) medium: Medium,
     pub(crate) group: u16,
     /// False if the next change stores the same copies again.
@@ -43,7 +43,7 @@ pub(crate) struct RemovalTarget {
 impl<'a, 'c> ChangeApplier<'a, 'c> {
     pub(crate) fn new(
         state: &'a mut PublisherState,
-        context: &'a mut ApplyContext<'c>,
+        context: &'a mut BorrowedIndexFields<'c>,
         spaces: &'a [KeySpace],
     ) -> Self {
         let indexes = SmallVec::from_elem(None, spaces.len());
@@ -98,7 +98,10 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
                 medium,
                 group,
                 hashes,
-            } => self.removed(hashes, RemovalTarget::of(hashes, *medium, *group, next)),
+            } => self.removed(
+                hashes,
+                RemovalLocationAndCause::of(hashes, *medium, *group, next),
+            ),
             Change::Cleared { medium: None } => {
                 self.state.empty(self.context);
                 // The cache is known to be empty, so earlier losses do not matter.
@@ -115,7 +118,7 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
         }
     }
 
-    fn removed(&mut self, hashes: &[EngineHash], removal: RemovalTarget) {
+    fn removed(&mut self, hashes: &[EngineHash], removal: RemovalLocationAndCause) {
         self.context.deltas.reserve(hashes.len());
         if self.state.groups.index(removal.group).is_some() {
             return self.remove_copies(hashes, removal);
@@ -129,8 +132,8 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
         self.remove_copies(&markers, removal);
     }
 
-    fn remove_copies(&mut self, evicted: &[EngineHash], removal: RemovalTarget) {
-        let RemovalTarget { medium, group, .. } = removal;
+    fn remove_copies(&mut self, evicted: &[EngineHash], removal: RemovalLocationAndCause) {
+        let RemovalLocationAndCause { medium, group, .. } = removal;
         let is_followed = removal.is_eviction && self.state.learning.follows_evictions();
         if is_followed {
             self.state.count_evictions(evicted, medium, group);
@@ -169,8 +172,8 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
     }
 
     #[inline(never)]
-    fn remove_copy(&mut self, hash: EngineHash, removal: RemovalTarget) {
-        let RemovalTarget { medium, group, .. } = removal;
+    fn remove_copy(&mut self, hash: EngineHash, removal: RemovalLocationAndCause) {
+        let RemovalLocationAndCause { medium, group, .. } = removal;
         if let Some(id) = self.entry_on(medium, hash)
             && let Some(column) = self.state.column(id, group)
             && self.state.table.copies(id, column, medium) > 0
@@ -244,7 +247,7 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
     }
 }
 
-impl RemovalTarget {
+impl RemovalLocationAndCause {
     /// Where an engine announces reused blocks again, ingestors put a removal before each store.
     fn of(hashes: &[EngineHash], medium: Medium, group: u16, next: Option<&Change>) -> Self {
         let place = (&medium, &group);

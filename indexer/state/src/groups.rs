@@ -29,7 +29,7 @@ pub(crate) struct KnownCacheGroups {
 
 /// The effect of a store in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupStoreOutcome {
+pub(crate) enum CacheGroupAdmissionVerdict {
     Known,
     /// From now on a member on the medium needs a copy in this group too.
     NewOnMedium,
@@ -82,25 +82,25 @@ impl KnownCacheGroups {
     }
 
     /// Notes a store in the group on the medium.
-    pub(crate) fn stored(&mut self, id: u16, medium: Medium) -> GroupStoreOutcome {
+    pub(crate) fn stored(&mut self, id: u16, medium: Medium) -> CacheGroupAdmissionVerdict {
         if let Some(group) = self.list.iter_mut().find(|group| group.id == id) {
             if group.media.contains(medium) {
-                return GroupStoreOutcome::Known;
+                return CacheGroupAdmissionVerdict::Known;
             }
             group.media = group.media.with(medium);
-            return GroupStoreOutcome::NewOnMedium;
+            return CacheGroupAdmissionVerdict::NewOnMedium;
         }
 
         if self.is_excluded(id) {
-            return GroupStoreOutcome::Excluded;
+            return CacheGroupAdmissionVerdict::Excluded;
         }
         if self.list.len() == GROUPS_MAX {
-            return GroupStoreOutcome::TooMany;
+            return CacheGroupAdmissionVerdict::TooMany;
         }
 
         let media = MediumSet::EMPTY.with(medium);
         self.list.push(Group { id, media });
-        GroupStoreOutcome::NewOnMedium
+        CacheGroupAdmissionVerdict::NewOnMedium
     }
 
     /// No group has copies on the medium, and each becomes known there again with its next store.

@@ -46,7 +46,7 @@ mod sweeps;
 use proto_model::{Learning, LearningPhase, Medium, MediumSet, Trust};
 
 use crate::limits::StateLimits;
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 
 impl PublisherState {
     /// `None` if there is nothing to recover from, or the rules allow no recovery.
@@ -94,7 +94,7 @@ impl PublisherState {
     }
 
     /// The whole cache is known to be empty.
-    pub(crate) fn stop_learning(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn stop_learning(&mut self, context: &mut BorrowedIndexFields<'_>) {
         self.close_all_questions(context);
         self.learning.revalidations.clear();
         self.learning.loss = None;

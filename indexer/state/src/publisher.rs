@@ -29,7 +29,7 @@ use proto_model::{
 use crate::block_sizes::BlockSizes;
 use crate::deltas::{DeltaWriter, HolderIdAllocator};
 use crate::groups::{KnownCacheGroups, MARKERS};
-use crate::learning_state::LearningState;
+use crate::learning_state::MissedEventRecovery;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::ParkedBlockCopies;
@@ -71,13 +71,13 @@ pub(crate) struct PublisherState {
     /// Inner markers whose keys are not known; see `layout/unplaced.rs`.
     pub(crate) unplaced: ParkedBlockCopies,
     pub(crate) sizes: BlockSizes,
-    pub(crate) learning: LearningState,
+    pub(crate) learning: MissedEventRecovery,
     /// Markers that are members, by medium.
     markers: [u64; Medium::ALL.len()],
 }
 
 /// The parts of the whole state that a change of one publisher reads and writes.
-pub(crate) struct ApplyContext<'a> {
+pub(crate) struct BorrowedIndexFields<'a> {
     pub(crate) publisher: &'a Publisher,
     pub(crate) deltas: DeltaWriter<'a>,
     pub(crate) limits: &'a StateLimits,
@@ -114,7 +114,7 @@ impl PublisherState {
             parked: ParkedBlockCopies::default(),
             unplaced: ParkedBlockCopies::default(),
             sizes: BlockSizes::default(),
-            learning: LearningState::default(),
+            learning: MissedEventRecovery::default(),
             markers: [0; Medium::ALL.len()],
         }
     }
@@ -169,23 +169,27 @@ impl PublisherState {
     }
 
     /// Begins the incarnation that `message` reveals.
-    pub(crate) fn restart(&mut self, message: &Message, context: &mut ApplyContext<'_>) {
+    pub(crate) fn restart(&mut self, message: &Message, context: &mut BorrowedIndexFields<'_>) {
         self.begin_incarnation(self.position.after_restart(message), context);
     }
 
     /// Ends the incarnation because a writer found the engine's clock wrong. Older timestamps are
     /// accepted afterwards, since the new engine's clock may be behind. The module `order`
     /// describes the risk.
-    pub(crate) fn reset(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn reset(&mut self, context: &mut BorrowedIndexFields<'_>) {
         self.begin_incarnation(PublisherPosition::after_reset(), context);
     }
 
     /// Ends the incarnation because a writer knows that its engine has ended.
-    pub(crate) fn end(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn end(&mut self, context: &mut BorrowedIndexFields<'_>) {
         self.begin_incarnation(self.position.after_end(), context);
     }
 
-    fn begin_incarnation(&mut self, position: PublisherPosition, context: &mut ApplyContext<'_>) {
+    fn begin_incarnation(
+        &mut self,
+        position: PublisherPosition,
+        context: &mut BorrowedIndexFields<'_>,
+    ) {
         // The engine may have been started with other groups.
         self.spaces.retain(|known| !known.is_group);
 
@@ -196,7 +200,7 @@ impl PublisherState {
         self.empty(context);
 
         self.groups = KnownCacheGroups::default();
-        self.learning = LearningState::default();
+        self.learning = MissedEventRecovery::default();
         self.sizes = BlockSizes::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;
@@ -215,7 +219,7 @@ impl PublisherState {
     }
 
     /// Drops every block and every parked copy.
-    pub(crate) fn empty(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn empty(&mut self, context: &mut BorrowedIndexFields<'_>) {
         *context.parked_total -= self.parked.len();
         self.parked = ParkedBlockCopies::default();
         context.cache_ended = true;
@@ -224,7 +228,7 @@ impl PublisherState {
     }
 
     /// Drops every block. Readers get a new holder, unless they know of no block.
-    pub(crate) fn empty_table(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn empty_table(&mut self, context: &mut BorrowedIndexFields<'_>) {
         if self.table.has_members() {
             self.renew_holder(context);
         }
@@ -232,7 +236,7 @@ impl PublisherState {
         self.markers = [0; Medium::ALL.len()];
     }
 
-    fn renew_holder(&mut self, context: &mut ApplyContext<'_>) {
+    fn renew_holder(&mut self, context: &mut BorrowedIndexFields<'_>) {
         let Some(holder) = context.holders.take() else {
             // Holder numbers are exhausted, so the old holder stays and its keys are removed.
             for medium in Medium::ALL {

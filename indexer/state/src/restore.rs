@@ -14,7 +14,7 @@ use crate::order::PublisherPosition;
 use crate::parked::ParkedBlockCopy;
 use crate::publisher::{KnownKeySpace, PublisherState};
 use crate::routes::RouteTable;
-use crate::shared_publisher::SharedPublisher;
+use crate::shared_publisher::CopyOnWritePublisher;
 use crate::state::State;
 use crate::table::{Block, COPIES_MAX, GROUPS_MAX};
 
@@ -270,7 +270,7 @@ impl Restorer {
         self.state.blocks_total += state.table.weight();
         self.state.weight_bounds.include(&state);
         let publishers = &mut self.state.publishers;
-        publishers.insert(Arc::new(image.publisher), SharedPublisher::new(state));
+        publishers.insert(Arc::new(image.publisher), CopyOnWritePublisher::new(state));
         Ok(())
     }
 

@@ -12,13 +12,13 @@ use crate::table::TableIndex;
 /// copied. The first change after a clone copies a pointer for each page of runs.
 /// A publisher's routes, and the indexes of its parked copies, are copied whole at that change.
 #[derive(Debug)]
-pub(crate) struct SharedPublisher {
+pub(crate) struct CopyOnWritePublisher {
     state: Arc<PublisherState>,
     /// `None` in a clone. If a clone is changed, it builds its own.
     index: Option<TableIndex>,
 }
 
-impl SharedPublisher {
+impl CopyOnWritePublisher {
     pub(crate) fn new(mut state: PublisherState) -> Self {
         let index = state.table.take_index();
         Self {
@@ -42,7 +42,7 @@ impl SharedPublisher {
     }
 }
 
-impl Clone for SharedPublisher {
+impl Clone for CopyOnWritePublisher {
     fn clone(&self) -> Self {
         Self {
             state: Arc::clone(&self.state),
@@ -51,7 +51,7 @@ impl Clone for SharedPublisher {
     }
 }
 
-impl Deref for SharedPublisher {
+impl Deref for CopyOnWritePublisher {
     type Target = PublisherState;
 
     fn deref(&self) -> &PublisherState {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use proto_model::{Change, Delta, EventsCommand, Medium, Outcome, Publisher, Rules, Trust};
 
 use crate::limits::{BlockUsageBounds, StateLimits};
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::state::State;
 
 /// Blocks off the GPU give way if they are at least this part of a table, since the rest is copied.
@@ -141,7 +141,7 @@ impl State {
         &mut self,
         publisher: &Publisher,
         deltas: &mut Vec<Delta>,
-        shrink: fn(&mut PublisherState, &mut ApplyContext<'_>),
+        shrink: fn(&mut PublisherState, &mut BorrowedIndexFields<'_>),
     ) {
         self.change(publisher, deltas, |state, context| {
             let held = state.table.weight();
@@ -205,7 +205,7 @@ impl PublisherState {
 
     /// Readers get a new holder with the blocks that stay, which are usually far fewer than those
     /// that go.
-    fn keep_gpu_only(&mut self, context: &mut ApplyContext<'_>) {
+    fn keep_gpu_only(&mut self, context: &mut BorrowedIndexFields<'_>) {
         let kept = self
             .table
             .with_copies_on(Medium::Gpu, self.groups.columns());

@@ -53,7 +53,7 @@ struct Bucket {
 
 /// Where the search for a value begins. Valid until the table grows.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Probe {
+pub(crate) struct ProbeStart {
     home: u32,
     tag: u32,
 }
@@ -76,9 +76,9 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     }
 
     #[inline]
-    pub(crate) fn probe(&self, value: u64) -> Probe {
+    pub(crate) fn probe(&self, value: u64) -> ProbeStart {
         let hash = mix(value);
-        Probe {
+        ProbeStart {
             home: (((hash >> 32) * self.buckets.len() as u64) >> 32) as u32,
             tag: hash as u32 | OCCUPIED,
         }
@@ -86,7 +86,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
 
     /// [`Self::probe`], and begins to load the bucket into the processor's cache.
     #[inline]
-    pub(crate) fn prefetch(&self, value: u64) -> Probe {
+    pub(crate) fn prefetch(&self, value: u64) -> ProbeStart {
         let probe = self.probe(value);
         if let Some(bucket) = self.buckets.get(probe.home as usize) {
             bucket.prefetch();
@@ -101,7 +101,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
 
     /// The first slot whose tag fits, which is nearly always the value's. Only for prefetching.
     #[inline]
-    pub(crate) fn guess(&self, probe: Probe) -> Option<u32> {
+    pub(crate) fn guess(&self, probe: ProbeStart) -> Option<u32> {
         Some(self.locate(probe, |_| true)?.slot)
     }
 
@@ -152,7 +152,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     #[inline(always)]
     pub(crate) fn locate(
         &self,
-        probe: Probe,
+        probe: ProbeStart,
         matches: impl Fn(u32) -> bool,
     ) -> Option<EntryPosition> {
         let tag_mask = !self.slot_mask;
@@ -185,7 +185,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     }
 
     #[inline(always)]
-    pub(crate) fn put(&mut self, probe: Probe, slot: u32) {
+    pub(crate) fn put(&mut self, probe: ProbeStart, slot: u32) {
         let entry = self.entry(probe, slot);
         let mut index = probe.home as usize;
         loop {
@@ -204,7 +204,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
 
     /// Removes what [`Self::locate`] has found with this probe.
     #[inline(always)]
-    pub(crate) fn take(&mut self, probe: Probe, found: EntryPosition) {
+    pub(crate) fn take(&mut self, probe: ProbeStart, found: EntryPosition) {
         self.buckets[found.bucket].words[found.position] = VACANT;
         self.len -= 1;
 
@@ -216,7 +216,7 @@ impl<const FILL_MAX: usize, const GROWTH_PERCENT: usize> SlotIndex<FILL_MAX, GRO
     }
 
     #[inline(always)]
-    fn entry(&mut self, probe: Probe, slot: u32) -> u32 {
+    fn entry(&mut self, probe: ProbeStart, slot: u32) -> u32 {
         if slot > self.slot_mask {
             self.shorten_tags(slot);
         }

@@ -15,9 +15,9 @@ use crate::drains::StoredDrains;
 use crate::leases::StoredLeases;
 use crate::limits::{BlockUsageBounds, Counters, StateLimits, StateStats};
 use crate::messages::{apply_messages, outcome_if_unknown, spaces_fit};
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::routes::RecordedRoutes;
-use crate::shared_publisher::SharedPublisher;
+use crate::shared_publisher::CopyOnWritePublisher;
 
 /// Everything that the index knows of all publishers.
 ///
@@ -27,7 +27,7 @@ use crate::shared_publisher::SharedPublisher;
 #[derive(Debug, Clone)]
 pub struct State {
     pub(crate) limits: StateLimits,
-    pub(crate) publishers: BTreeMap<Arc<Publisher>, SharedPublisher>,
+    pub(crate) publishers: BTreeMap<Arc<Publisher>, CopyOnWritePublisher>,
     pub(crate) holders: HolderIdAllocator,
     pub(crate) parked_total: usize,
     pub(crate) blocks_total: usize,
@@ -207,7 +207,10 @@ impl State {
     /// number of runs.
     #[must_use]
     pub fn table_bytes(&self) -> usize {
-        let tables = self.publishers.values().map(SharedPublisher::table_bytes);
+        let tables = self
+            .publishers
+            .values()
+            .map(CopyOnWritePublisher::table_bytes);
         tables.sum::<usize>() + self.routes.bytes()
     }
 
@@ -300,7 +303,7 @@ impl State {
         &mut self,
         publisher: &Publisher,
         incarnation: Incarnation,
-        begin_next: fn(&mut PublisherState, &mut ApplyContext<'_>),
+        begin_next: fn(&mut PublisherState, &mut BorrowedIndexFields<'_>),
         deltas: &mut Vec<Delta>,
     ) -> Outcome {
         let Some(state) = self.publishers.get(publisher) else {
@@ -397,7 +400,7 @@ impl State {
             publisher: publisher.clone(),
             source: Source::Confirmed,
         });
-        let state = SharedPublisher::new(PublisherState::new(holder));
+        let state = CopyOnWritePublisher::new(PublisherState::new(holder));
         self.publishers.insert(Arc::new(publisher.clone()), state);
         self.routes.known_by_events(publisher);
         true
@@ -408,7 +411,7 @@ impl State {
         &mut self,
         publisher: &Publisher,
         deltas: &mut Vec<Delta>,
-        change: impl FnOnce(&mut PublisherState, &mut ApplyContext<'_>) -> Outcome,
+        change: impl FnOnce(&mut PublisherState, &mut BorrowedIndexFields<'_>) -> Outcome,
     ) -> Outcome {
         let publishers = self.publishers.len();
         let Some(state) = self.publishers.get_mut(publisher) else {
@@ -419,7 +422,7 @@ impl State {
         let from = deltas.len();
         let blocks_elsewhere = self.blocks_total.saturating_sub(state.table.weight());
 
-        let mut context = ApplyContext {
+        let mut context = BorrowedIndexFields {
             publisher,
             deltas: DeltaWriter::new(deltas, state.holder),
             limits: &self.limits,

@@ -2,12 +2,12 @@
 //! parent's, and counts the engine's copies of the block.
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
+    BlockKey, ContentChainHasher, EngineHash, Extras, KeySpace, LocalHash, Medium, Profile, Scope,
     StoredBlock, Trust, marker_hash,
 };
 
 use crate::changes::ChangeApplier;
-use crate::groups::GroupStoreOutcome;
+use crate::groups::CacheGroupAdmissionVerdict;
 use crate::learning_state::BlockEvidence;
 use crate::parked::ParkedBlockCopy;
 use crate::publisher::KnownKeySpace;
@@ -26,7 +26,7 @@ pub(crate) struct BlockDestination {
 
 /// The point of a chain at which the next block is stored.
 struct ChainEnd {
-    chain: ContentChain,
+    chain: ContentChainHasher,
     /// `None` at the root.
     parent: Option<SlotId>,
 }
@@ -350,14 +350,14 @@ impl ChangeApplier<'_, '_> {
         };
 
         match self.state.groups.stored(group, medium) {
-            GroupStoreOutcome::Known => {}
+            CacheGroupAdmissionVerdict::Known => {}
             // Blocks without a copy in the group stop being members on the medium.
-            GroupStoreOutcome::NewOnMedium if self.state.table.members(medium) > 0 => {
+            CacheGroupAdmissionVerdict::NewOnMedium if self.state.table.members(medium) > 0 => {
                 self.state.update_all_members(&mut self.context.deltas);
             }
-            GroupStoreOutcome::NewOnMedium => {}
-            GroupStoreOutcome::Excluded => return None,
-            GroupStoreOutcome::TooMany => {
+            CacheGroupAdmissionVerdict::NewOnMedium => {}
+            CacheGroupAdmissionVerdict::Excluded => return None,
+            CacheGroupAdmissionVerdict::TooMany => {
                 self.note_uncounted(blocks, medium);
                 return None;
             }
@@ -386,7 +386,7 @@ impl ChangeApplier<'_, '_> {
     ) -> Option<ChainEnd> {
         let Some(parent) = parent else {
             return Some(ChainEnd {
-                chain: ContentChain::root(),
+                chain: ContentChainHasher::root(),
                 parent: None,
             });
         };
@@ -399,7 +399,7 @@ impl ChangeApplier<'_, '_> {
 
         let key = BlockKey(self.state.table.key(id));
         Some(ChainEnd {
-            chain: ContentChain::after(scope.chain(key)),
+            chain: ContentChainHasher::after(scope.chain(key)),
             parent: Some(id),
         })
     }

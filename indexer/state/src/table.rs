@@ -34,7 +34,7 @@ use proto_model::{BlockKey, Medium};
 pub(crate) use self::index::TableIndex;
 pub(crate) use self::packed::{BlocksWithCopyCount, PackedRun};
 pub(crate) use self::run::Block;
-use self::run::{TableRun, has, positions, set};
+use self::run::{BlockRunWithMasks, has, positions, set};
 pub(crate) use self::run_list::SlotId;
 use self::run_list::{RunList, RunNumber, SHORT_STRETCH, position_of, run_of, slot_id};
 pub(crate) use self::stretches::{ChainSegment, PREFETCHED_BLOCKS};
@@ -447,7 +447,7 @@ impl BlockTable {
 
     /// Appends the blocks of `old`, which was run `from`, to run `to`. Linked blocks stay behind
     /// their parents.
-    fn move_blocks(&mut self, old: &TableRun, from: RunNumber, to: RunNumber) {
+    fn move_blocks(&mut self, old: &BlockRunWithMasks, from: RunNumber, to: RunNumber) {
         let start = self.runs[to].end();
         self.runs[to].append_run(old);
 

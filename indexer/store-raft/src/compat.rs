@@ -13,11 +13,11 @@ use crate::cluster::Reports;
 
 /// Keeps events that the first release cannot read out of proposed batches.
 #[derive(Default)]
-pub(crate) struct FirstReleaseFilter {
+pub(crate) struct BackwardCompatibleEventFilter {
     is_active: AtomicBool,
 }
 
-impl FirstReleaseFilter {
+impl BackwardCompatibleEventFilter {
     /// Turns the filter on or off. The first release is known by a report with
     /// neither rules nor addresses.
     pub(crate) fn detect(&self, reports: &Reports) {

@@ -24,18 +24,25 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// it was configured with, and uses no other store. Never returns.
 pub fn learn_members(store: RemoteStore, settings: RemoteSettings) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut followed = FollowedStore::new(settings.addresses.clone());
+        let mut followed = StoreIdentityTracker::new(settings.addresses.clone());
         loop {
             let configured = StatusClient::new(&settings.addresses, settings.tls.as_ref());
             let statuses = configured
                 .statuses_until(|status| followed.is_certain(status))
                 .await;
-            let at_configured: Vec<_> = statuses.iter().filter_map(SeenStore::of).collect();
+            let at_configured: Vec<_> = statuses
+                .iter()
+                .filter_map(ObservedStoreMembership::of)
+                .collect();
 
             let mut at_members = None;
             if !at_configured.iter().any(|seen| followed.is_known(seen)) {
                 let members = StatusClient::new(&followed.known.members, settings.tls.as_ref());
-                at_members = members.best_status().await.as_ref().and_then(SeenStore::of);
+                at_members = members
+                    .best_status()
+                    .await
+                    .as_ref()
+                    .and_then(ObservedStoreMembership::of);
             }
 
             match followed.update(at_configured, at_members) {
@@ -51,12 +58,12 @@ pub fn learn_members(store: RemoteStore, settings: RemoteSettings) -> BoxFuture<
 
 /// A store that serves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct SeenStore {
+struct ObservedStoreMembership {
     cluster: Option<String>,
     members: Vec<String>,
 }
 
-impl SeenStore {
+impl ObservedStoreMembership {
     fn of(status: &ClusterStatus) -> Option<Self> {
         let own = status
             .nodes
@@ -74,42 +81,45 @@ impl SeenStore {
     }
 }
 
-struct FollowedStore {
+struct StoreIdentityTracker {
     configured: Vec<String>,
-    known: SeenStore,
+    known: ObservedStoreMembership,
     /// Whether the known store has ever had a member at a configured address.
     was_configured: bool,
     /// Since when the configured addresses lead only to other stores.
     others_since: Option<Instant>,
 }
 
-impl FollowedStore {
+impl StoreIdentityTracker {
     fn new(configured: Vec<String>) -> Self {
         Self {
             configured,
-            known: SeenStore::default(),
+            known: ObservedStoreMembership::default(),
             was_configured: false,
             others_since: None,
         }
     }
 
-    fn is_known(&self, seen: &SeenStore) -> bool {
+    fn is_known(&self, seen: &ObservedStoreMembership) -> bool {
         seen.cluster == self.known.cluster
     }
 
     /// Whether no other node need be asked.
     fn is_certain(&self, status: &ClusterStatus) -> bool {
         let half = self.configured.len() / 2;
-        SeenStore::of(status).is_some_and(|seen| seen.members_among(&self.configured) > half)
+        ObservedStoreMembership::of(status)
+            .is_some_and(|seen| seen.members_among(&self.configured) > half)
     }
 
     /// Takes the stores at the configured and at the learnt addresses. Returns the one to follow.
     fn update(
         &mut self,
-        at_configured: Vec<SeenStore>,
-        at_members: Option<SeenStore>,
-    ) -> Option<SeenStore> {
-        let rank = |seen: &SeenStore| (seen.members_among(&self.configured), self.is_known(seen));
+        at_configured: Vec<ObservedStoreMembership>,
+        at_members: Option<ObservedStoreMembership>,
+    ) -> Option<ObservedStoreMembership> {
+        let rank = |seen: &ObservedStoreMembership| {
+            (seen.members_among(&self.configured), self.is_known(seen))
+        };
         let best = at_configured.into_iter().max_by_key(rank);
         if best.as_ref().is_some_and(|best| !self.is_known(best)) {
             self.others_since.get_or_insert_with(Instant::now);
@@ -133,7 +143,7 @@ impl FollowedStore {
         Some(chosen)
     }
 
-    fn may_follow(&self, seen: &SeenStore) -> bool {
+    fn may_follow(&self, seen: &ObservedStoreMembership) -> bool {
         let is_successor =
             seen.members_among(&self.configured) > 0 || seen.members_among(&self.known.members) > 0;
         let has_lasted = self
@@ -147,23 +157,23 @@ impl FollowedStore {
 mod tests {
     use super::*;
 
-    fn store(cluster: &str, members: &[&str]) -> SeenStore {
-        SeenStore {
+    fn store(cluster: &str, members: &[&str]) -> ObservedStoreMembership {
+        ObservedStoreMembership {
             cluster: Some(cluster.to_owned()),
             members: members.iter().map(|&member| member.to_owned()).collect(),
         }
     }
 
-    fn own() -> SeenStore {
+    fn own() -> ObservedStoreMembership {
         store("own", &["a:1", "b:1", "c:1"])
     }
 
-    fn stranger() -> SeenStore {
+    fn stranger() -> ObservedStoreMembership {
         store("stranger", &["x:1"])
     }
 
-    fn following(first: SeenStore) -> FollowedStore {
-        let mut followed = FollowedStore::new(own().members);
+    fn following(first: ObservedStoreMembership) -> StoreIdentityTracker {
+        let mut followed = StoreIdentityTracker::new(own().members);
         assert_eq!(followed.update(vec![first.clone()], None), Some(first));
         followed
     }

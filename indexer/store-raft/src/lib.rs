@@ -67,10 +67,10 @@ pub use bootstrap::bootstrap;
 pub use followed_store::learn_members;
 pub use http::http_routes;
 pub use member_findings::{MemberFindings, check_members, member_state};
-pub use recovery::{BackupSummary, Recovered, check_backup, recover};
+pub use recovery::{BackupSummary, RecoverySummary, check_backup, recover};
 pub use remote_status::StatusClient;
 pub use rpc::client::server;
-pub use service::store_guard::StoreIdCheck;
+pub use service::store_guard::StoreIdCheckMiddleware;
 pub use settings::{MemberPattern, RaftSettings, RaftTuning};
 #[cfg(test)]
 use simulation::{host, host as runtime};

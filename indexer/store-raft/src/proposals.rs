@@ -25,8 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::RaftGroupView;
-use crate::compat::FirstReleaseFilter;
+use crate::cluster::LocalRaftHandle;
+use crate::compat::BackwardCompatibleEventFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
 use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
@@ -53,12 +53,12 @@ const WAITING_MAX: usize = 4096;
 
 /// Accepts appends while this node leads.
 pub(crate) struct ProposalQueue {
-    cluster: RaftGroupView,
+    cluster: LocalRaftHandle,
     metrics: Arc<NodeMetrics>,
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
-    pub(crate) first_release: FirstReleaseFilter,
+    pub(crate) first_release: BackwardCompatibleEventFilter,
     /// Cancelled once this process has first negotiated the store's configuration with the members.
     /// Appends wait for that, so that a new store's configuration precedes its first batch.
     pub(crate) negotiating: CancellationToken,
@@ -73,7 +73,7 @@ struct QueuedProposal {
 impl ProposalQueue {
     /// The caller must run the returned future, which proposes the queued batches.
     pub(crate) fn new(
-        cluster: RaftGroupView,
+        cluster: LocalRaftHandle,
         metrics: Arc<NodeMetrics>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -87,7 +87,7 @@ impl ProposalQueue {
             metrics,
             queue,
             queue_permits: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
-            first_release: FirstReleaseFilter::default(),
+            first_release: BackwardCompatibleEventFilter::default(),
             negotiating: CancellationToken::new(),
         };
         (proposals, proposer.run(waiting))
@@ -230,7 +230,7 @@ async fn leadership_lost(
 
 /// Proposes queued batches in groups.
 struct Proposer {
-    cluster: RaftGroupView,
+    cluster: LocalRaftHandle,
     deadline: Duration,
     metrics: Arc<NodeMetrics>,
 }

@@ -33,7 +33,7 @@ const COPY: &str = "recovering";
 
 /// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoverySummary {
     /// The new Raft cluster's id in hexadecimal.
     pub cluster: String,
     /// Publishers in the index.
@@ -49,7 +49,7 @@ pub struct Recovered {
 pub fn recover<'a>(
     from: &'a Path,
     settings: &'a RaftSettings,
-) -> BoxFuture<'a, Result<Recovered, StartError>> {
+) -> BoxFuture<'a, Result<RecoverySummary, StartError>> {
     Box::pin(async move {
         let not_empty = || StartError::NotEmpty {
             path: settings.data.clone(),
@@ -105,7 +105,7 @@ pub fn recover<'a>(
             reason: error.to_string(),
         })?;
 
-        Ok(Recovered {
+        Ok(RecoverySummary {
             cluster: cluster.to_string(),
             publishers,
         })

@@ -28,8 +28,8 @@ mod writer;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use self::fleet::Fleet;
-use self::host::World;
+use self::fleet::SimulatedRaftCluster;
+use self::host::SimulatedEnvironment;
 
 /// A broken invariant.
 type Violation = String;
@@ -55,15 +55,15 @@ fn run(seed: u64) -> SimulationOutcome {
 /// The seed draws the nodes' settings, and every delay.
 fn simulate(
     seed: u64,
-    steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>,
+    steps: impl AsyncFnOnce(&mut SimulatedRaftCluster) -> Result<(), Violation>,
 ) -> SimulationOutcome {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
 
     let (world, result) = runtime.block_on(Box::pin(async {
-        let world = World::enter(seed);
-        let mut fleet = Fleet::drawn(seed);
+        let world = SimulatedEnvironment::enter(seed);
+        let mut fleet = SimulatedRaftCluster::drawn(seed);
         let result = Box::pin(steps(&mut fleet)).await;
         let result = result.map_err(|violation| format!("{violation}\n{}", fleet.describe()));
         (world, result)
@@ -152,7 +152,9 @@ fn many_seeds_keep_the_invariants() {
 
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let logs = tracing_subscriber::fmt().with_env_filter(filter);
-        logs.with_timer(host::Clock).with_ansi(false).init();
+        logs.with_timer(host::SimulatedLogTimestamps)
+            .with_ansi(false)
+            .init();
     }
 
     let seeds = variable("KVATLAS_SEEDS", "0..");

@@ -28,9 +28,10 @@ use tokio::sync::{Notify, Semaphore};
 use crate::disk::{DiskError, NodeDisk};
 use crate::health::NodeHealth;
 use crate::runtime;
-use crate::state_machine::position::LogPosition;
+use crate::state_machine::position::AppliedLogAndMembership;
 use crate::types::{
-    AppliedEntry, ClusterId, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig, entry_weight,
+    ClusterId, EntryApplyResult, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig,
+    entry_weight,
 };
 
 #[derive(Clone)]
@@ -44,7 +45,7 @@ pub(crate) struct SharedStateMachine {
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) disk: NodeDisk,
     /// Changed only by the one task that applies.
-    position: Mutex<LogPosition>,
+    position: Mutex<AppliedLogAndMembership>,
     /// Set when start-up is over. Until then openraft gets the saved snapshot, because it purges
     /// the log up to that snapshot.
     running: AtomicBool,
@@ -67,7 +68,7 @@ impl StateMachine {
                 watched,
                 health,
                 disk,
-                position: Mutex::new(saved.map(LogPosition::from).unwrap_or_default()),
+                position: Mutex::new(saved.map(AppliedLogAndMembership::from).unwrap_or_default()),
                 running: AtomicBool::new(false),
                 bytes_since_snapshot: AtomicU64::new(0),
                 grown: Notify::new(),
@@ -149,13 +150,13 @@ impl SharedStateMachine {
     }
 
     /// Blocks.
-    fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<AppliedEntry>, AnyError> {
+    fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<EntryApplyResult>, AnyError> {
         let mut results = Vec::with_capacity(entries.len());
         for entry in entries {
             let bytes = entry_weight(&entry) as u64;
             let log_id = entry.log_id;
 
-            let mut applied = AppliedEntry::default();
+            let mut applied = EntryApplyResult::default();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(membership) => {
@@ -291,7 +292,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((position.applied, position.membership))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplyResult>, StorageError<NodeId>>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
-use crate::cluster::RaftGroupView;
+use crate::cluster::LocalRaftHandle;
 use crate::disk::{BACKUP, DiskSettings, NodeDisk, OpenError, RECOVERED_FROM};
 use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
@@ -39,8 +39,8 @@ use crate::proposals::ProposalQueue;
 use crate::rpc::client::MemberClient;
 use crate::rpc::network::RaftLinkFactory;
 use crate::service::admin::AdminService;
-use crate::service::admission::AdmittedService;
-use crate::service::store_guard::StoreIdCheck;
+use crate::service::admission::AdmissionControlledRaftService;
+use crate::service::store_guard::StoreIdCheckMiddleware;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
@@ -67,7 +67,7 @@ impl RaftStore {
     /// with [`server`](crate::server). The server provides TLS, if any.
     #[must_use]
     pub fn services(&self) -> Routes {
-        let raft = AdmittedService::new(&self.node);
+        let raft = AdmissionControlledRaftService::new(&self.node);
         let admin = StoreAdminServer::new(AdminService {
             node: Arc::clone(&self.node),
         });
@@ -76,9 +76,9 @@ impl RaftStore {
 
     /// Makes `service` refuse the calls that are meant for another store.
     #[must_use]
-    pub fn guarded<S>(&self, service: S) -> StoreIdCheck<S> {
+    pub fn guarded<S>(&self, service: S) -> StoreIdCheckMiddleware<S> {
         let health = Arc::clone(&self.node.cluster.health);
-        StoreIdCheck { service, health }
+        StoreIdCheckMiddleware { service, health }
     }
 
     #[must_use]
@@ -265,7 +265,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         .map_err(unreadable)?;
     shared.run();
 
-    let cluster = RaftGroupView {
+    let cluster = LocalRaftHandle {
         peers: Arc::new(Mutex::new(settings.peers.clone())),
         settings,
         raft,

@@ -75,7 +75,7 @@ openraft::declare_raft_types!(
     /// One group of store nodes.
     pub TypeConfig:
         D = Proposal,
-        R = AppliedEntry,
+        R = EntryApplyResult,
         NodeId = NodeId,
         Node = RaftNode,
         SnapshotData = SnapshotImage,
@@ -97,7 +97,7 @@ pub enum Proposal {
 
 /// The result of applying an entry. Never leaves this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedEntry {
+pub struct EntryApplyResult {
     /// One per batch, in order. Empty if the entry has no batches or the history has not begun.
     #[serde(skip)]
     pub batches: Vec<Appended>,

@@ -49,7 +49,7 @@ pub(crate) fn capacity(maxmemory: u64) -> MemoryCapacity {
 
 /// Thresholds for the bytes of batches beyond the active checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StreamLimits {
+pub(crate) struct UncheckpointedByteLimits {
     /// Above this, the next checkpoint is written.
     pub(crate) due: u64,
     /// Above this, appends are refused.
@@ -58,7 +58,7 @@ pub(crate) struct StreamLimits {
     pub(crate) keeps_covered: bool,
 }
 
-impl StreamLimits {
+impl UncheckpointedByteLimits {
     /// `checkpoint_bytes` is the size of the active checkpoint.
     pub(crate) fn new(
         settings: &CheckpointSettings,
@@ -95,7 +95,7 @@ mod tests {
             ..CheckpointSettings::default()
         };
         let thresholds = |checkpoint_bytes| {
-            let limits = StreamLimits::new(&settings, None, checkpoint_bytes);
+            let limits = UncheckpointedByteLimits::new(&settings, None, checkpoint_bytes);
             assert!(limits.keeps_covered);
             [limits.due, limits.overdue(), limits.most]
         };
@@ -110,8 +110,11 @@ mod tests {
             let full = capacity(maxmemory).blocks * CHECKPOINT_BLOCK_BYTES;
 
             for active in [0, full / 10, full / 2, full] {
-                let limits =
-                    StreamLimits::new(&CheckpointSettings::default(), Some(maxmemory), active);
+                let limits = UncheckpointedByteLimits::new(
+                    &CheckpointSettings::default(),
+                    Some(maxmemory),
+                    active,
+                );
                 let covered = if limits.keeps_covered { 2 * active } else { 0 };
 
                 let values = active + covered + limits.most + full;

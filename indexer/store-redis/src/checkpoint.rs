@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::budget::StreamLimits;
+use crate::budget::UncheckpointedByteLimits;
 use crate::error::LinkError;
 use crate::link::{MasterLink, millis};
 use crate::master::MasterTracker;
@@ -70,7 +70,7 @@ impl Checkpointer {
         epoch: &str,
         total: u64,
         last_total: u64,
-        limits: StreamLimits,
+        limits: UncheckpointedByteLimits,
         is_requested: bool,
     ) {
         let is_running = self

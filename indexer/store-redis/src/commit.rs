@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::epoch::OpenedHistory;
+use crate::epoch::HistoryMetadataAtOpen;
 use crate::follow::StreamFollower;
 use crate::group_commit::{EncodedBatch, GROUP_BATCHES, GROUP_BYTES, GroupCommitter};
 use crate::link::MasterLink;
@@ -52,7 +52,7 @@ impl CommitQueueSender {
     /// Starts the commit task, which runs until `closed` is cancelled.
     pub(crate) fn start(
         settings: Arc<RedisSettings>,
-        opened: OpenedHistory,
+        opened: HistoryMetadataAtOpen,
         link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,

@@ -28,14 +28,14 @@ pub(crate) async fn announce_loading(
 /// `configure.lua` appends a suffix to the server's identity in `meta`. This release ignores the
 /// suffix. An older process takes it for a failover and begins an epoch, which removes the suffix.
 /// So a suffix that stays shows that no older process runs.
-pub(crate) struct OldReleaseChallenge {
+pub(crate) struct OldReleaseProbeTiming {
     /// How long the suffix must stay.
     pub(crate) duration_ms: u64,
     /// The least time from the start of one challenge to that of the next.
     pub(crate) pause_ms: u64,
 }
 
-impl OldReleaseChallenge {
+impl OldReleaseProbeTiming {
     /// An epoch makes scorers load again. So challenges begin only when no process has started for
     /// a while, and they get rarer as the youngest process ages.
     pub(crate) fn new(registration: Duration, youngest_uptime_ms: u64) -> Self {

@@ -38,12 +38,12 @@ pub(crate) fn unbracketed(host: &str) -> &str {
 /// The addresses that a host name had when a connection was opened. A wrong server accepts every
 /// command, so only DNS shows that the connection must be given up.
 #[derive(Clone)]
-pub(crate) struct ResolvedName {
+pub(crate) struct WatchedDnsResolution {
     addresses: Arc<[SocketAddr]>,
     moved: Arc<AbortOnDropHandle<()>>,
 }
 
-impl ResolvedName {
+impl WatchedDnsResolution {
     async fn look_up(address: &str) -> Result<Self, LinkError> {
         let (host, port) = split(address)?;
         let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.clone(), port))).await;
@@ -65,7 +65,7 @@ impl ResolvedName {
     }
 }
 
-impl AsyncDNSResolver for ResolvedName {
+impl AsyncDNSResolver for WatchedDnsResolution {
     fn resolve<'a, 'b: 'a>(
         &'a self,
         _host: &'b str,
@@ -82,8 +82,8 @@ pub(crate) async fn open_connection(
     login: &Login,
     database: u16,
     blocking: Duration,
-) -> Result<(MultiplexedConnection, ResolvedName), LinkError> {
-    let name = ResolvedName::look_up(address).await?;
+) -> Result<(MultiplexedConnection, WatchedDnsResolution), LinkError> {
+    let name = WatchedDnsResolution::look_up(address).await?;
     let config = AsyncConnectionConfig::new()
         .set_dns_resolver(name.clone())
         .set_connection_timeout(Some(COMMAND_TIMEOUT))

@@ -39,11 +39,11 @@ use crate::settings::RedisSettings;
 /// A handle to the follower, running or not. Clones share one follower.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamFollower {
-    shared: Arc<FollowerState>,
+    shared: Arc<SharedStreamFollower>,
 }
 
 #[derive(Debug)]
-struct FollowerState {
+struct SharedStreamFollower {
     settings: Arc<RedisSettings>,
     master: MasterTracker,
     metrics: RedisMetrics,
@@ -77,7 +77,7 @@ impl StreamFollower {
         closed: CancellationToken,
     ) -> Self {
         Self {
-            shared: Arc::new(FollowerState {
+            shared: Arc::new(SharedStreamFollower {
                 settings,
                 master,
                 metrics,

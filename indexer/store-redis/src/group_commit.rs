@@ -14,12 +14,12 @@ use proto_model::{Batch, Endpoint, HistoryId, Outcome, Revision, Rules};
 use redis::{Script, Value};
 use tokio::time::Instant;
 
-use self::headers::{EndpointHeaderUpdate, EndpointHeaders, HeaderCache};
+use self::headers::{EndpointHeaderUpdate, EndpointPublisherHeaders, PublisherHeaderCache};
 use self::order_check::{BatchOrderChecker, endpoints};
 use self::tail::FailoverResendBuffer;
-use crate::budget::StreamLimits;
+use crate::budget::UncheckpointedByteLimits;
 use crate::connection::COMMAND_TIMEOUT;
-use crate::epoch::{OpenedHistory, open, previous_end};
+use crate::epoch::{HistoryMetadataAtOpen, open, previous_end};
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{HashFields, MasterLink, ScriptReply, flat_pairs, millis};
@@ -68,7 +68,7 @@ pub(crate) struct GroupCommitter {
     link: MasterLink,
     follower: StreamFollower,
     pub(crate) metrics: RedisMetrics,
-    headers: HeaderCache,
+    headers: PublisherHeaderCache,
     /// The rules that batches are checked against. Within an epoch they never go back.
     rules: Rules,
     read_rules_at: Instant,
@@ -99,7 +99,7 @@ struct CommitPlan {
 impl GroupCommitter {
     pub(crate) fn new(
         settings: Arc<RedisSettings>,
-        opened: OpenedHistory,
+        opened: HistoryMetadataAtOpen,
         link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,
@@ -110,7 +110,7 @@ impl GroupCommitter {
             link,
             follower,
             metrics,
-            headers: HeaderCache::default(),
+            headers: PublisherHeaderCache::default(),
             rules: Rules::FIRST,
             read_rules_at: Instant::now(),
             tail: FailoverResendBuffer::default(),
@@ -259,8 +259,8 @@ impl GroupCommitter {
         Ok(None)
     }
 
-    fn stream_limits(&self, maxmemory: Option<u64>) -> StreamLimits {
-        StreamLimits::new(&self.settings.checkpoint, maxmemory, self.checkpoint_bytes)
+    fn stream_limits(&self, maxmemory: Option<u64>) -> UncheckpointedByteLimits {
+        UncheckpointedByteLimits::new(&self.settings.checkpoint, maxmemory, self.checkpoint_bytes)
     }
 
     fn observe_stream(&mut self, stream: StreamSize, maxmemory: Option<u64>) {
@@ -299,7 +299,7 @@ impl GroupCommitter {
         let found: Vec<HashFields> = self.link.commands(&commands).await?;
 
         for (endpoint, fields) in missing.into_iter().zip(found) {
-            let headers = EndpointHeaders::read(fields)?;
+            let headers = EndpointPublisherHeaders::read(fields)?;
             self.headers.put(endpoint.clone(), headers);
         }
         Ok(())
@@ -346,7 +346,7 @@ impl GroupCommitter {
             let write = plan.writes.get(index).ok_or(LinkError::Malformed {
                 what: "the number of an endpoint",
             })?;
-            let headers = EndpointHeaders::read(flat_pairs(fields)?)?;
+            let headers = EndpointPublisherHeaders::read(flat_pairs(fields)?)?;
             self.headers.put(write.endpoint.clone(), headers);
         }
         Ok(())

@@ -18,7 +18,7 @@ use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
 pub(crate) use reply::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use server::{ServerInfo, ServerMemory, check_commands};
 
-use crate::connection::{ResolvedName, open_connection};
+use crate::connection::{WatchedDnsResolution, open_connection};
 use crate::error::LinkError;
 use crate::master::MasterTracker;
 use crate::settings::RedisSettings;
@@ -26,10 +26,10 @@ use crate::settings::RedisSettings;
 /// A lazy connection to the current master. Clones share it.
 #[derive(Clone)]
 pub(crate) struct MasterLink {
-    shared: Arc<LinkState>,
+    shared: Arc<SharedMasterLink>,
 }
 
-struct LinkState {
+struct SharedMasterLink {
     settings: Arc<RedisSettings>,
     master: MasterTracker,
     current: Mutex<Option<OpenMasterConnection>>,
@@ -45,7 +45,7 @@ struct LinkState {
 struct OpenMasterConnection {
     number: u64,
     address: Arc<str>,
-    name: ResolvedName,
+    name: WatchedDnsResolution,
     connection: MultiplexedConnection,
     server: Arc<ServerInfo>,
 }
@@ -65,7 +65,7 @@ impl MasterLink {
         blocking: Duration,
     ) -> Self {
         Self {
-            shared: Arc::new(LinkState {
+            shared: Arc::new(SharedMasterLink {
                 settings,
                 current: Mutex::new(None),
                 connecting: tokio::sync::Mutex::new(()),

@@ -34,11 +34,11 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Follows the master. Clones share one task, which ends with the last of them.
 #[derive(Debug, Clone)]
 pub(crate) struct MasterTracker {
-    view: watch::Receiver<MasterView>,
+    view: watch::Receiver<MasterDiscoveryStatus>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum MasterView {
+enum MasterDiscoveryStatus {
     /// No seed node has answered yet.
     Searching,
     /// Every seed node has failed so far, for these reasons.
@@ -52,10 +52,10 @@ enum MasterView {
 
 impl MasterTracker {
     pub(crate) fn follow(settings: &Arc<RedisSettings>) -> Self {
-        let (sender, view) = watch::channel(MasterView::Searching);
+        let (sender, view) = watch::channel(MasterDiscoveryStatus::Searching);
         match &settings.topology {
             Topology::Standalone { address } => {
-                sender.send_replace(MasterView::Found {
+                sender.send_replace(MasterDiscoveryStatus::Found {
                     address: address.clone(),
                     unconfirmed: false,
                 });
@@ -71,10 +71,10 @@ impl MasterTracker {
     /// The master's `host:port`. Waits only before the first answer.
     pub(crate) async fn address(&self) -> Result<String, LinkError> {
         let mut view = self.view.clone();
-        let searched = view.wait_for(|view| *view != MasterView::Searching);
+        let searched = view.wait_for(|view| *view != MasterDiscoveryStatus::Searching);
         match searched.await.as_deref() {
-            Ok(MasterView::Found { address, .. }) => Ok(address.clone()),
-            Ok(MasterView::NotFound(reasons)) => Err(LinkError::Redis(reasons.clone())),
+            Ok(MasterDiscoveryStatus::Found { address, .. }) => Ok(address.clone()),
+            Ok(MasterDiscoveryStatus::NotFound(reasons)) => Err(LinkError::Redis(reasons.clone())),
             _ => Err(LinkError::Redis("no master is known".to_owned())),
         }
     }
@@ -83,7 +83,7 @@ impl MasterTracker {
     pub(crate) async fn moved_from(&self, old: &str) -> LinkError {
         let mut view = self.view.clone();
         loop {
-            if let MasterView::Found { address, .. } = &*view.borrow_and_update()
+            if let MasterDiscoveryStatus::Found { address, .. } = &*view.borrow_and_update()
                 && address != old
             {
                 return LinkError::Redis(format!("the master moved from {old} to {address}"));
@@ -98,14 +98,14 @@ impl MasterTracker {
     /// Whether Sentinels that this process does not reach may have chosen another master.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         let view = self.view.borrow();
-        matches!(*view, MasterView::Found { unconfirmed, .. } if unconfirmed)
+        matches!(*view, MasterDiscoveryStatus::Found { unconfirmed, .. } if unconfirmed)
     }
 }
 
 async fn keep_asking(
     settings: Arc<RedisSettings>,
     mut seed_nodes: SeedNodes,
-    view: watch::Sender<MasterView>,
+    view: watch::Sender<MasterDiscoveryStatus>,
 ) {
     let ask = async |mut seed_node: SeedNode, pause| {
         sleep(pause).await;
@@ -140,18 +140,18 @@ async fn keep_asking(
     }
 }
 
-fn current_view(seed_nodes: &mut SeedNodes, topology: &Topology) -> MasterView {
+fn current_view(seed_nodes: &mut SeedNodes, topology: &Topology) -> MasterDiscoveryStatus {
     let now = Instant::now();
     let Some(address) = seed_nodes.choose(now) else {
         return match seed_nodes.failures(now, COMMAND_TIMEOUT) {
-            Some(reasons) => MasterView::NotFound(reasons),
-            None => MasterView::Searching,
+            Some(reasons) => MasterDiscoveryStatus::NotFound(reasons),
+            None => MasterDiscoveryStatus::Searching,
         };
     };
 
     // An isolated master of a Redis Cluster stops serving by itself. One under Sentinel does not.
     let needs_majority = matches!(topology, Topology::Sentinel { .. });
-    MasterView::Found {
+    MasterDiscoveryStatus::Found {
         address,
         unconfirmed: needs_majority && !seed_nodes.majority_agrees(now),
     }

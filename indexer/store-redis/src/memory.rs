@@ -36,13 +36,13 @@ pub(crate) async fn make_room(link: &MasterLink, keys: &RedisKeyNames) -> Result
 }
 
 #[derive(Default)]
-pub(crate) struct MemoryFindings {
+pub(crate) struct MemoryWarningReporter {
     diagnoses: Diagnoses,
     /// The latest usage that called for a warning, and its time.
     peak: Option<(ServerMemory, Instant)>,
 }
 
-impl MemoryFindings {
+impl MemoryWarningReporter {
     pub(crate) fn report(&mut self, memory: Option<ServerMemory>, prefix: &str) {
         let found = memory.and_then(|memory| self.finding(memory, prefix));
         self.diagnoses.set(Vec::from_iter(found));
@@ -82,7 +82,7 @@ mod tests {
 
     #[tokio::test]
     async fn redis_memory_finding_comes_before_the_limit_and_ends_when_it_is_raised() {
-        let mut findings = MemoryFindings::default();
+        let mut findings = MemoryWarningReporter::default();
 
         for (used_bytes, max_bytes, expected) in [
             (79, 100, None),

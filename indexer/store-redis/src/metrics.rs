@@ -6,7 +6,7 @@ use common_server::metrics::{
     Counter, FloatGauge, Histogram, Registry, SignedGauge, exponential_histogram,
 };
 
-use crate::epoch::{EpochStart, OpenedHistory};
+use crate::epoch::{HistoryMetadataAtOpen, HistoryOpenEffect};
 use crate::link::ServerMemory;
 
 /// All metrics of a store on Redis. Clones share them.
@@ -116,8 +116,8 @@ impl RedisMetrics {
         }
     }
 
-    pub(crate) fn opened(&self, opened: &OpenedHistory) {
-        if opened.began != EpochStart::Nothing {
+    pub(crate) fn opened(&self, opened: &HistoryMetadataAtOpen) {
+        if opened.began != HistoryOpenEffect::Nothing {
             self.epochs.inc();
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Every process registers its offer, the version and the limit that it supports, in
 //! `{prefix}:readers`. A process that finds that the offers call for another configuration appends
-//! it to the stream. The first configuration waits for an [`OldReleaseChallenge`], which detects
+//! it to the stream. The first configuration waits for an [`OldReleaseProbeTiming`], which detects
 //! processes that register nothing.
 //!
 //! Each process reads `maxmemory` itself. Only one that has the index lowers a default limit.
@@ -11,7 +11,7 @@
 use std::sync::{Arc, LazyLock};
 
 use indexer_store::{
-    AgreementFindings, ConfigurationOffer, StoreOccupancy, configuring, negotiate,
+    ConfigurationOffer, ConfigurationShortfallReporter, StoreOccupancy, configuring, negotiate,
 };
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
@@ -19,11 +19,11 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::budget;
-use crate::compat::OldReleaseChallenge;
+use crate::compat::OldReleaseProbeTiming;
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{MasterLink, ServerInfo, millis};
-use crate::memory::MemoryFindings;
+use crate::memory::MemoryWarningReporter;
 use crate::metrics::RedisMetrics;
 use crate::settings::RedisSettings;
 use crate::stored::{RedisKeyNames, encode_batch};
@@ -57,8 +57,8 @@ pub(crate) struct ConfigurationNegotiator {
     rules_seen: Option<Rules>,
     /// The distinct offers that count, each with the polls since it was last in `readers`.
     offers: Vec<(ConfigurationOffer, u32)>,
-    findings: AgreementFindings,
-    memory_findings: MemoryFindings,
+    findings: ConfigurationShortfallReporter,
+    memory_findings: MemoryWarningReporter,
 }
 
 /// A field of `readers`. Times are milliseconds by the server's clock.
@@ -88,8 +88,8 @@ impl ConfigurationNegotiator {
             needs_no_challenge: began_history && !settings.state.keep_format,
             rules_seen: None,
             offers: Vec::new(),
-            findings: AgreementFindings::new(settings.state.offer()),
-            memory_findings: MemoryFindings::default(),
+            findings: ConfigurationShortfallReporter::new(settings.state.offer()),
+            memory_findings: MemoryWarningReporter::default(),
             settings,
         }
     }
@@ -172,7 +172,7 @@ impl ConfigurationNegotiator {
 
         let youngest_ms = registered.iter().map(|process| process.uptime_ms).min();
         let challenge =
-            OldReleaseChallenge::new(self.settings.registration, youngest_ms.unwrap_or(0));
+            OldReleaseProbeTiming::new(self.settings.registration, youngest_ms.unwrap_or(0));
 
         let mut invocation = CONFIGURE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());

@@ -60,13 +60,13 @@ impl StoreOccupancy {
 
 /// Reports where the configuration in force falls short of what this process could do.
 #[derive(Debug)]
-pub struct AgreementFindings {
+pub struct ConfigurationShortfallReporter {
     own: ConfigurationOffer,
     started: Instant,
     diagnoses: Diagnoses,
 }
 
-impl AgreementFindings {
+impl ConfigurationShortfallReporter {
     #[must_use]
     pub fn new(own: ConfigurationOffer) -> Self {
         Self {

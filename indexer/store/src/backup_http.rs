@@ -12,7 +12,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use common_server::diagnosis::with_causes;
-use common_server::process_client::ProcessClient;
+use common_server::process_client::ProcessHttpClient;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use tempfile::{NamedTempFile, PathPersistError};
@@ -58,7 +58,7 @@ fn backup_response(backup: Backup) -> Response {
 /// Puts the predecessor's backup into `directory`, if that is empty, and returns the file. A first
 /// process has no predecessor, so a failure is only logged.
 pub fn copy_index<'a>(
-    predecessor: &'a ProcessClient,
+    predecessor: &'a ProcessHttpClient,
     directory: &'a Path,
 ) -> BoxFuture<'a, Option<PathBuf>> {
     Box::pin(async move {
@@ -102,7 +102,10 @@ enum DownloadError {
     Persist(#[from] PathPersistError),
 }
 
-async fn download(predecessor: &ProcessClient, directory: &Path) -> Result<PathBuf, DownloadError> {
+async fn download(
+    predecessor: &ProcessHttpClient,
+    directory: &Path,
+) -> Result<PathBuf, DownloadError> {
     let request = async {
         let addresses = predecessor.addresses().await?;
         predecessor.get(&addresses, "/v1/store/backup").await

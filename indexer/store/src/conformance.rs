@@ -57,8 +57,8 @@ pub use ingestors::{
     overlapping_ingestors_equal_a_single_ingestor, revisions_of_concurrent_writers_are_unique,
 };
 pub use learning::{
-    Outage, ancestry_answer_of_maximum_length_is_accepted, cache_is_learned_after_missed_events,
-    lora_adapter_churn_does_not_exhaust_key_spaces,
+    OutageRecoveryBatches, ancestry_answer_of_maximum_length_is_accepted,
+    cache_is_learned_after_missed_events, lora_adapter_churn_does_not_exhaust_key_spaces,
 };
 pub use leases::{
     an_outdated_renewal_changes_nothing, late_messages_stay_out_after_a_restart,
@@ -83,7 +83,7 @@ pub use watches::{
 
 /// What a case needs of its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Setup {
+pub enum RequiredStoreSetup {
     /// The ring keeps all deltas of the case.
     Plain,
     /// The ring is short: a few hundred small batches evict the first.
@@ -147,7 +147,7 @@ macro_rules! conformance_suite {
         $($(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $case() {
-                let store = $make($crate::conformance::Setup::$setup).await;
+                let store = $make($crate::conformance::RequiredStoreSetup::$setup).await;
                 $crate::conformance::$case(store).await;
             }
         )*)*

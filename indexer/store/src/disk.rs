@@ -95,7 +95,7 @@ fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::E
     }
 }
 
-struct DirectoryContent {
+struct RecoveredStateAndJournal {
     watched: WatchedState,
     journal: Journal,
 }
@@ -163,14 +163,14 @@ fn restore_backup(directory: &Path, settings: &StateSettings) -> Result<(), Open
 }
 
 /// The last journal: its base revision, its path, and how far it was read.
-type LastJournal = (Revision, PathBuf, journal::ReadOutcome);
+type LastJournal = (Revision, PathBuf, journal::ReadableJournalExtent);
 
 /// Reads the directory, opens the last journal for appending, and puts the settings in force.
 fn load(
     directory: &Path,
     settings: &StateSettings,
     progress: &LoadProgress,
-) -> Result<DirectoryContent, OpenError> {
+) -> Result<RecoveredStateAndJournal, OpenError> {
     snapshot::remove_unfinished(directory)?;
     restore_backup(directory, settings)?;
     let Some((watched, last)) = read(directory, settings, progress)? else {
@@ -201,7 +201,7 @@ fn load(
         // Nobody has closed this watched state, so applying cannot fail.
         let _ = watched.apply(&batch);
     }
-    Ok(DirectoryContent { watched, journal })
+    Ok(RecoveredStateAndJournal { watched, journal })
 }
 
 /// The journal for the batches after `head`, of at least `format`.
@@ -286,7 +286,10 @@ fn read(
 
 /// Initialises a new store with an empty snapshot, so that a journal without a snapshot always
 /// indicates data loss.
-fn initialise(directory: &Path, settings: &StateSettings) -> Result<DirectoryContent, OpenError> {
+fn initialise(
+    directory: &Path,
+    settings: &StateSettings,
+) -> Result<RecoveredStateAndJournal, OpenError> {
     // Do not silently start empty when the operator meant to open existing data.
     if files::is_raft_node(directory) {
         let path = directory.to_owned();
@@ -300,5 +303,5 @@ fn initialise(directory: &Path, settings: &StateSettings) -> Result<DirectoryCon
 
     let format = frame::format_of(state.configuration());
     let journal = last_journal(directory, revision, format, None)?;
-    Ok(DirectoryContent { watched, journal })
+    Ok(RecoveredStateAndJournal { watched, journal })
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use common_server::config::{ValidationErrors, host_port};
-use common_server::tls::ClientTls;
+use common_server::tls::ClientTlsPaths;
 use serde::{Deserialize, Serialize};
 
 pub use redis::{RedisMode, RedisSource, RedisUrl};
@@ -50,12 +50,12 @@ pub struct StoreSource {
 impl StoreSource {
     /// The files with which this process connects to the store.
     #[must_use]
-    pub fn client_tls(&self) -> ClientTls {
+    pub fn client_tls(&self) -> ClientTlsPaths {
         let (ca, certificate, key) = match self.backend {
             Backend::Redis => (&self.redis.ca, &self.redis.certificate, &self.redis.key),
             _ => (&self.tls.ca, &self.tls.certificate, &self.tls.key),
         };
-        ClientTls {
+        ClientTlsPaths {
             authority: ca.clone(),
             identity: certificate.clone().zip(key.clone()),
         }

@@ -10,12 +10,12 @@ use serde_json::json;
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
 
-pub(crate) struct ChatTexts {
+pub(crate) struct ChatTextGenerator {
     paragraphs: Vec<String>,
     first_turn_bytes: usize,
 }
 
-impl ChatTexts {
+impl ChatTextGenerator {
     pub(crate) fn read(first_turn_bytes: usize) -> Result<Self> {
         let mut paragraphs = Vec::new();
         add_paragraphs(Path::new(MANUAL), &mut paragraphs)

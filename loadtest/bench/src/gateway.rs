@@ -36,7 +36,7 @@ pub use index::{Fleet, start_index};
 pub(crate) use index::{TOKENIZER, caught_up, start_discoverable_engines, start_engines};
 pub use manifests::{InferenceModelManifest, Manifests, PickingMode};
 pub use programs::Programs;
-pub use stack::{FrontEnd, FrontEndStack, InjectedOutage};
+pub use stack::{FrontEnd, FrontEndWithEngines, InjectedOutage};
 pub use steady::{ClosedLoopLoad, MakeRequest, ObservedResponse};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use simulator::Faults;
 
 use self::fleet::{KvEventsMode, WarmFleet};
-use self::traffic::{ServedTurn, Traffic};
+use self::traffic::{ConversationGenerator, ServedTurn};
 use crate::Report;
 
 const PHASES: [&str; 4] = ["late start", "1 % lost", "outages", "two turnovers"];
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     seed: u64,
 }
 
-struct Outcome {
+struct HitRatesAndAccuracy {
     /// In the order of [`PHASES`].
     hits: [HitRate; 4],
     exact_decisions_percent: f64,
@@ -100,9 +100,9 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
     Ok(vec![hits, index])
 }
 
-async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<Outcome> {
+async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<HitRatesAndAccuracy> {
     let requests = args.requests as usize;
-    let mut traffic = Traffic::new(args.seed);
+    let mut traffic = ConversationGenerator::new(args.seed);
     let fleet = WarmFleet::start(kvatlas, events, &traffic.system_prompts).await?;
     let late_start = traffic.send(&fleet, requests, CONCURRENCY).await?;
 
@@ -136,7 +136,7 @@ async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<Outco
         learning.extend(traffic.send(&fleet, 4 * CONCURRENCY, CONCURRENCY).await?);
     }
 
-    let mut outcome = Outcome {
+    let mut outcome = HitRatesAndAccuracy {
         hits: [late_start, losses, outages, learning].map(|served| HitRate::of(&served)),
         exact_decisions_percent: 0.0,
         exact_scores_percent: 0.0,
@@ -158,7 +158,7 @@ async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<Outco
 /// no index can know what a concurrent request will evict.
 async fn exact_percent(
     fleet: &WarmFleet,
-    traffic: &mut Traffic,
+    traffic: &mut ConversationGenerator,
     requests: usize,
 ) -> Result<(f64, f64)> {
     let mut decisions = 0;

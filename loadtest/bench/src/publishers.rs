@@ -99,14 +99,14 @@ struct PromptMessages {
 }
 
 /// The messages of [`PublisherFleet::connect`], built once for any number of subscribers.
-pub(crate) struct PreparedFleet {
+pub(crate) struct PreparedFleetMessages {
     engines: Range<usize>,
     prompts_held: usize,
     mix: MessageMix,
     messages: Arc<[Vec<PromptMessages>]>,
 }
 
-impl PreparedFleet {
+impl PreparedFleetMessages {
     pub(crate) fn new(engines: Range<usize>, prompts_held: usize, mix: MessageMix) -> Result<Self> {
         let groups = 0..GROUPS.min(engines.len());
         let messages = groups.map(|group| messages_of_group(group, prompts_held, mix));
@@ -135,7 +135,7 @@ impl PublisherFleet {
         prompts_held: usize,
         mix: MessageMix,
     ) -> Result<Self> {
-        let prepared = PreparedFleet::new(engines, prompts_held, mix)?;
+        let prepared = PreparedFleetMessages::new(engines, prompts_held, mix)?;
         prepared.connect(subscriber).await
     }
 

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use simulator::engine::{CacheEvent, VllmVersion};
 use simulator::{EngineSim, EventsEndpoint};
 use tokio::task::JoinSet;
-use traffic::Traffic;
+use traffic::ChatRequestSender;
 use truth::{CAUSES, MissCauseOracle};
 
 use crate::Report;
@@ -206,7 +206,7 @@ async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
     let entrances = gateways.iter().map(|gateway| gateway.address(Port::Listen));
 
     setup.until_counted(second).await?;
-    let requests = Traffic::run(entrances.collect(), &setup.truth, args, true).await?;
+    let requests = ChatRequestSender::run(entrances.collect(), &setup.truth, args, true).await?;
     let sums = [
         counted(first, requests.len()).await?,
         counted(second, requests.len()).await?,
@@ -268,7 +268,7 @@ async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
         .await?;
     setup.until_counted(listener).await?;
     let engines = setup.engines.iter().map(EngineSim::address).collect();
-    let requests = Traffic::run(engines, &setup.truth, args, false).await?;
+    let requests = ChatRequestSender::run(engines, &setup.truth, args, false).await?;
     let truth: usize = requests.iter().map(|(_, causes)| causes[1]).sum();
     settled(listener).await?;
     let command = [

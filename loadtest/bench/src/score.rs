@@ -29,11 +29,11 @@ use crate::Report;
 use crate::baseline::BaselineServer;
 use crate::measure::{NamedSubject, measure, parse_seconds};
 use crate::publishers::PublisherFleet;
-use crate::quantiles::Quantiles;
+use crate::quantiles::SortedSamples;
 use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
 
-pub(crate) use self::client::{Caller, Requests, matched_tokens, tokens};
+pub(crate) use self::client::{Requests, ScoreGrpcConnection, matched_tokens, tokens};
 pub(crate) use self::prompts::{ContextPlacement, TestPrompt};
 
 /// The pause after a round, in which the index applies what was sent.
@@ -137,7 +137,7 @@ async fn latencies(args: &Args, world: &mut ScoreDeployment) -> Result<Report> {
         }
     }
     for (events, (sent, seconds, times)) in rows.into_iter().zip(sums) {
-        let (score, echo) = (Quantiles::of(times.0), Quantiles::of(times.1));
+        let (score, echo) = (SortedSamples::of(times.0), SortedSamples::of(times.1));
         let figures = [score.at(0.5), score.at(0.99), echo.at(0.5), echo.at(0.99)];
         let name = match events {
             BackgroundEventLoad::None => "none",
@@ -193,8 +193,8 @@ async fn call_alternately(
     requests: Requests,
     stop: Arc<AtomicBool>,
 ) -> Result<Times> {
-    let mut score = Caller::connect(score, None).await?;
-    let mut echo = Caller::connect(echo, None).await?;
+    let mut score = ScoreGrpcConnection::connect(score, None).await?;
+    let mut echo = ScoreGrpcConnection::connect(echo, None).await?;
     let mut times = Times::default();
     for request in requests.iter().cycle() {
         if stop.load(Ordering::Relaxed) {

@@ -18,12 +18,12 @@ use serde_json::json;
 
 use self::ages::{SnapshotTimes, caught_up_after, sample_ages};
 use self::chats::{ChatArgs, ChatCallers};
-use self::cut_off::{ScorerPartition, history_bytes};
+use self::cut_off::{ScorerCutOffPeriod, history_bytes};
 use self::load::AchievedLoad;
 use crate::Report;
 use crate::publishers::{MODEL, MessageMix, PROMPT_BLOCKS, PublisherFleet};
 use crate::report::name_of;
-use crate::store::{Deployment, ScorerView, StoreUnderTest};
+use crate::store::{Deployment, ScorerProbeClient, StoreUnderTest};
 use crate::usage::{ProcessResourceUsage, machine, processor_seconds};
 
 const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
@@ -97,12 +97,12 @@ struct Observations {
     /// The most memory of all processes together, in one sample.
     total_memory: u64,
     disturbances: SnapshotTimes,
-    late: Option<LateScorer>,
+    late: Option<LateScorerStartup>,
     /// In the last quarter: how many more CPU seconds the first scorer has used than the late one.
     scorers_difference: Vec<(Instant, f64)>,
 }
 
-struct LateScorer {
+struct LateScorerStartup {
     started: Instant,
     ready_after: Option<Duration>,
 }
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 
     let callers = ChatCallers::start(&args.chats, &deployment, addresses.len(), time).await?;
     let cut_off = match cut_length {
-        Some(length) => Some(ScorerPartition::schedule(&deployment, length, time).await?),
+        Some(length) => Some(ScorerCutOffPeriod::schedule(&deployment, length, time).await?),
         None => None,
     };
     let messages_before = fleet.messages_sent();
@@ -187,7 +187,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 async fn full_fleet(
     args: &Args,
     deployment: &Deployment,
-    scorer: &mut ScorerView,
+    scorer: &mut ScorerProbeClient,
 ) -> Result<PublisherFleet> {
     let engines = usize::from(args.engines);
     let prompts_for = |blocks: usize| blocks.div_ceil(engines * PROMPT_BLOCKS).max(1);
@@ -239,7 +239,7 @@ fn peaks_report(args: &Args, seen: &Observations, held: u64, time: Duration) -> 
 /// Compares the scorers with the engines.
 async fn scorers_report(
     deployment: &Deployment,
-    late: Option<LateScorer>,
+    late: Option<LateScorerStartup>,
     fleet: &PublisherFleet,
 ) -> Report {
     let mut scorers = Report::new("Scorers", &["scorer", "ready after s"]);
@@ -275,7 +275,7 @@ async fn watch(
         match &mut seen.late {
             Some(late) => late.probe(deployment).await,
             None if starts_scorer && part >= LATE => {
-                seen.late = LateScorer::start(deployment).await?
+                seen.late = LateScorerStartup::start(deployment).await?
             }
             None => {}
         }
@@ -367,12 +367,12 @@ impl Observations {
 }
 
 async fn compare(deployment: &Deployment, grpc: SocketAddr, fleet: &PublisherFleet) -> Result<()> {
-    let mut scorer = ScorerView::connect(grpc, deployment.credentials.as_ref()).await?;
+    let mut scorer = ScorerProbeClient::connect(grpc, deployment.credentials.as_ref()).await?;
     scorer.caught_up(fleet).await?;
     scorer.check(fleet).await
 }
 
-impl LateScorer {
+impl LateScorerStartup {
     async fn start(deployment: &mut Deployment) -> Result<Option<Self>> {
         let scorer = deployment.add_scorer("late-scorer").await?;
         Ok(scorer.map(|_| Self {

@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::publishers::{MessageMix, PublisherFleet, now_micros};
-use crate::quantiles::Quantiles;
+use crate::quantiles::SortedSamples;
 use crate::report::name_of;
 use crate::usage::{ProcessResourceUsage, machine};
 
 pub(crate) use self::deployment::{Deployment, StoreUnderTest};
-pub(crate) use self::scorer::ScorerView;
+pub(crate) use self::scorer::ScorerProbeClient;
 
 /// Prompts that each engine's cache holds: 8,192 blocks.
 const PROMPTS_HELD: usize = 128;
@@ -124,7 +124,7 @@ async fn measure(
     let (sent_at, delays) = delays.context("delay")?;
     let paced_events = sent_at * (WARM_UP + time).as_secs_f64();
     let [paced_processor, _] = costs(&before, &deployment.usage()?, paced_events as u64);
-    let delays = Quantiles::of(delays);
+    let delays = SortedSamples::of(delays);
 
     let started = match deployment.restart_scorer().await.context("cold start")? {
         Some(time) => {
@@ -135,7 +135,7 @@ async fn measure(
         None => "-".to_owned(),
     };
     let flooded = beside_flood(&deployment, engines, time);
-    let flooded = Quantiles::of(Box::pin(flooded).await.context("flood")?);
+    let flooded = SortedSamples::of(Box::pin(flooded).await.context("flood")?);
     Ok([
         name_of(&store),
         engines.to_string(),
@@ -193,7 +193,7 @@ async fn beside_flood(deployment: &Deployment, first: usize, time: Duration) -> 
 /// the microseconds from sending a message of the first engine until the scorer counts it.
 async fn delays(
     fleet: &mut PublisherFleet,
-    scorer: &ScorerView,
+    scorer: &ScorerProbeClient,
     rate: f64,
     time: Duration,
 ) -> Result<(f64, Vec<f64>)> {
@@ -225,7 +225,7 @@ async fn delays(
 
 /// For each poll, its time and the timestamp of the engine's newest message that was counted.
 async fn poll(
-    mut scorer: ScorerView,
+    mut scorer: ScorerProbeClient,
     address: String,
     stop: Arc<AtomicBool>,
 ) -> Result<Vec<(u64, u64)>> {

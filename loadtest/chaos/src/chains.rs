@@ -39,7 +39,7 @@ struct RawAppendRequest {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct AppendedChain {
+pub(crate) struct ChainWriteRecord {
     /// The revision that acknowledged it.
     pub(crate) stored: Option<u64>,
     /// Whether its removal has been sent.
@@ -48,7 +48,7 @@ pub(crate) struct AppendedChain {
     pub(crate) removed: Option<u64>,
 }
 
-impl AppendedChain {
+impl ChainWriteRecord {
     /// Whether an answer at `revision` is right to report the chain as `held` or not. The answer
     /// must be older than this record.
     pub(crate) fn allows(&self, revision: u64, held: bool) -> bool {
@@ -62,12 +62,12 @@ impl AppendedChain {
 
 /// All chains of one publisher.
 #[derive(Clone)]
-pub(crate) struct AppendedChains {
+pub(crate) struct PublisherChainRecords {
     publisher: u32,
-    records: Arc<Mutex<Vec<AppendedChain>>>,
+    records: Arc<Mutex<Vec<ChainWriteRecord>>>,
 }
 
-impl AppendedChains {
+impl PublisherChainRecords {
     pub(crate) fn new(publisher: u32) -> Self {
         Self {
             publisher,
@@ -84,7 +84,7 @@ impl AppendedChains {
         self.records.lock().len() as u64
     }
 
-    pub(crate) fn get(&self, number: u64) -> Option<AppendedChain> {
+    pub(crate) fn get(&self, number: u64) -> Option<ChainWriteRecord> {
         self.records.lock().get(number as usize).copied()
     }
 
@@ -106,7 +106,7 @@ impl AppendedChains {
     pub(crate) fn begin(&self, number: u64) -> AppendRequest {
         let mut records = self.records.lock();
         if records.len() <= number as usize {
-            records.resize(number as usize + 1, AppendedChain::default());
+            records.resize(number as usize + 1, ChainWriteRecord::default());
         }
         if let Some(old) = number.checked_sub(WINDOW) {
             records[old as usize].removing = true;
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn acknowledged_chain_must_be_visible_from_its_revision_on() {
-        let chains = AppendedChains::new(0);
+        let chains = PublisherChainRecords::new(0);
         chains.begin(0);
         assert!(chains.get(0).unwrap().allows(100, false));
         chains.acknowledged(0, 100);
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn removed_chain_must_be_invisible_from_its_revision_on() {
-        let chains = AppendedChains::new(0);
+        let chains = PublisherChainRecords::new(0);
         for number in 0..WINDOW {
             chains.begin(number);
             chains.acknowledged(number, 100 + number);

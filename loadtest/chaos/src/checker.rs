@@ -11,12 +11,12 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::chains::{self, AppendedChains};
+use crate::chains::{self, PublisherChainRecords};
 use crate::client::{Client, is_transport_error, matched};
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::fleet::{self, POPULATION, UNIQUE_PROMPTS, unique};
-use crate::incarnations::{ObservedIncarnations, ProcessIncarnations};
-use crate::uptime::Uptime;
+use crate::incarnations::{IncarnationsShownByScorer, ObservedIncarnations};
+use crate::uptime::ProcessUptimeTracker;
 
 /// Between two queries.
 const PAUSE: Duration = Duration::from_millis(4);
@@ -29,11 +29,11 @@ pub(crate) struct ScorerInvariantChecker {
     pub(crate) client: Client,
     /// How often the scorer has been started.
     pub(crate) starts: Arc<AtomicU64>,
-    pub(crate) uptime: Uptime,
+    pub(crate) uptime: ProcessUptimeTracker,
     pub(crate) engine_incarnations: Arc<[AtomicU32]>,
     pub(crate) incarnations: ObservedIncarnations,
-    pub(crate) chains: Vec<AppendedChains>,
-    pub(crate) findings: Findings,
+    pub(crate) chains: Vec<PublisherChainRecords>,
+    pub(crate) findings: FindingsRecorder,
     pub(crate) random: SmallRng,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct ScorerInvariantChecker {
 struct LastScorerReport {
     starts: u64,
     revision: u64,
-    incarnations: ProcessIncarnations,
+    incarnations: IncarnationsShownByScorer,
     /// Incarnation and next sequence, by endpoint.
     positions: HashMap<String, (u64, u64)>,
 }

@@ -19,7 +19,7 @@ pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
 use crate::api_server::ApiServer;
 use crate::fleet::{ENGINES, Fleet, MODEL};
-use crate::links::{Links, NetworkParty};
+use crate::links::{FaultInjectingNetwork, NetworkParty};
 use crate::member::{CLOCK_VARIABLE, ProcessUnderTest};
 use crate::scenario::Scenario;
 use crate::warm::{self, WarmEngine};
@@ -41,7 +41,7 @@ pub(crate) struct Scorer {
 pub(crate) struct SystemUnderTest {
     pub(crate) settings: Settings,
     pub(crate) bed: Testbed,
-    pub(crate) links: Links,
+    pub(crate) links: FaultInjectingNetwork,
     /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
     /// Redis under Sentinel or as a Redis Cluster, the first master first.
@@ -64,7 +64,7 @@ impl SystemUnderTest {
         fleet: &Fleet,
         warm: Ports,
     ) -> Result<Self> {
-        let links = Links::default();
+        let links = FaultInjectingNetwork::default();
         let mut cluster = Self {
             settings: settings.clone(),
             bed: testbed(settings, dir),

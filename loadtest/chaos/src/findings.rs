@@ -11,7 +11,7 @@ const VIOLATIONS_SHOWN: usize = 4;
 
 /// Clones write into the same run.
 #[derive(Clone)]
-pub(crate) struct Findings {
+pub(crate) struct FindingsRecorder {
     run: Arc<Mutex<RunRecord>>,
     verbose: bool,
 }
@@ -49,7 +49,7 @@ impl RunRecord {
     }
 }
 
-impl Findings {
+impl FindingsRecorder {
     pub(crate) fn new(verbose: bool) -> Self {
         let run = Arc::new(Mutex::new(RunRecord::new()));
         Self { run, verbose }

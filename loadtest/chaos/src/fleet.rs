@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::Settings;
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::second_name::serve_names;
 
 pub(crate) const MODEL: &str = "chaos";
@@ -63,7 +63,11 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// The engines start paused.
-    pub(crate) async fn start(seed: u64, settings: &Settings, findings: &Findings) -> Result<Self> {
+    pub(crate) async fn start(
+        seed: u64,
+        settings: &Settings,
+        findings: &FindingsRecorder,
+    ) -> Result<Self> {
         let mut fleet = Self {
             ports: Vec::new(),
             incarnations: (0..=ENGINES).map(|_| AtomicU32::new(1)).collect(),
@@ -148,7 +152,7 @@ async fn drive(
     seed: u64,
     pace: EngineWorkRate,
     mut working: watch::Receiver<bool>,
-    findings: Findings,
+    findings: FindingsRecorder,
 ) {
     let mut random = SmallRng::seed_from_u64(seed ^ (number as u64) << 32);
     let mut due = Instant::now();

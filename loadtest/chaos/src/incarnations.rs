@@ -19,7 +19,7 @@ pub(crate) struct ObservedIncarnations {
 type Shown = Vec<(u64, u32)>;
 
 /// What one scorer process has shown.
-pub(crate) struct ProcessIncarnations {
+pub(crate) struct IncarnationsShownByScorer {
     all: ObservedIncarnations,
     /// Per engine: the newest incarnation, and the revision of that answer.
     newest: Vec<(u32, u64)>,
@@ -32,16 +32,16 @@ impl ObservedIncarnations {
         }
     }
 
-    pub(crate) fn process(&self) -> ProcessIncarnations {
+    pub(crate) fn process(&self) -> IncarnationsShownByScorer {
         let engines = self.shown.lock().len();
-        ProcessIncarnations {
+        IncarnationsShownByScorer {
             all: self.clone(),
             newest: vec![(0, 0); engines],
         }
     }
 }
 
-impl ProcessIncarnations {
+impl IncarnationsShownByScorer {
     /// Records an answer at `revision` that scored this incarnation. Returns the violation, if any.
     pub(crate) fn scored(
         &mut self,

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use loadtest_testbed::{Cgroup, Server, Signal};
 use tokio::time::Instant;
 
-use crate::links::{Links, NetworkParty};
-use crate::uptime::Uptime;
+use crate::links::{FaultInjectingNetwork, NetworkParty};
+use crate::uptime::ProcessUptimeTracker;
 
 /// Names the file from which libfaketime reads a process's clock offset.
 pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
@@ -19,17 +19,17 @@ pub(crate) struct ProcessUnderTest {
     pub(crate) server: Server,
     /// Counts the starts, so that checkers can tell one process from the next.
     pub(crate) starts: Arc<AtomicU64>,
-    pub(crate) uptime: Uptime,
-    links: Links,
+    pub(crate) uptime: ProcessUptimeTracker,
+    links: FaultInjectingNetwork,
 }
 
 impl ProcessUnderTest {
-    pub(crate) fn new(who: NetworkParty, server: Server, links: &Links) -> Self {
+    pub(crate) fn new(who: NetworkParty, server: Server, links: &FaultInjectingNetwork) -> Self {
         Self {
             who,
             server,
             starts: Arc::default(),
-            uptime: Uptime::default(),
+            uptime: ProcessUptimeTracker::default(),
             links: links.clone(),
         }
     }

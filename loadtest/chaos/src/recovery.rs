@@ -9,10 +9,10 @@ use loadtest_testbed::{Server, retry};
 use crate::client::Client;
 use crate::cluster::SystemUnderTest;
 use crate::scheduler::{route_to_best, score};
-use crate::world::World;
+use crate::world::ChaosTestbed;
 
 /// The error names the first process that has not recovered.
-pub(crate) async fn wait(world: &mut World) -> Result<()> {
+pub(crate) async fn wait(world: &mut ChaosTestbed) -> Result<()> {
     for member in world.cluster.members() {
         member.ready().await?;
     }

@@ -20,7 +20,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::world::World;
+use crate::world::ChaosTestbed;
 use crate::{Backend, fleet};
 
 const SHORTAGE_RULE: &str = "I28 shortage";
@@ -180,7 +180,7 @@ impl Scenario {
     }
 
     /// Injects the faults, heals, and compares.
-    pub(crate) async fn run(self, world: &mut World, seed: u64) -> Result<()> {
+    pub(crate) async fn run(self, world: &mut ChaosTestbed, seed: u64) -> Result<()> {
         let dice = &mut ScenarioRng(SmallRng::seed_from_u64(seed));
         world.step("work");
         world.resume();
@@ -197,7 +197,7 @@ impl Scenario {
         Ok(())
     }
 
-    async fn inject(self, world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+    async fn inject(self, world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
         match self {
             Self::LeaderKill => nodes::leader_kill(world, dice).await?,
             Self::PowerLoss => nodes::power_loss(world, dice).await?,

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
 use crate::client::{Client, is_transport_error};
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::fleet::{ANCHOR_BLOCKS, MODEL, anchor};
 use crate::revisions::RevisionTimeline;
-use crate::uptime::Uptime;
+use crate::uptime::ProcessUptimeTracker;
 
 /// Between two requests, before `--pause-factor`.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
@@ -36,7 +36,7 @@ pub(crate) struct SchedulerClient {
     /// The scorer's name.
     pub(crate) name: String,
     pub(crate) client: Client,
-    pub(crate) uptime: Uptime,
+    pub(crate) uptime: ProcessUptimeTracker,
     pub(crate) revisions: RevisionTimeline,
     /// The deadline of `Score`, and the tolerance for an answer's age.
     pub(crate) deadline: Duration,
@@ -46,7 +46,7 @@ pub(crate) struct SchedulerClient {
     pub(crate) at_peak: watch::Receiver<bool>,
     /// Routes are recorded only while the engines work.
     pub(crate) working: watch::Receiver<bool>,
-    pub(crate) findings: Findings,
+    pub(crate) findings: FindingsRecorder,
 }
 
 impl SchedulerClient {

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::client::{Client, longest_match};
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::fleet::{ANCHOR_BLOCKS, MODEL, anchor};
 use crate::scheduler::is_transient;
-use crate::uptime::Uptime;
+use crate::uptime::ProcessUptimeTracker;
 
 const SECOND_NAME: &str = "chaos-latest";
 
@@ -61,7 +61,7 @@ async fn ask(client: &mut Client) -> Result<LoadIndependentAnswers, Status> {
 pub(crate) struct ComparedScorer {
     name: String,
     client: Client,
-    uptime: Uptime,
+    uptime: ProcessUptimeTracker,
     /// The latest answers that had the anchor's blocks, and when they were asked for.
     complete: (LoadIndependentAnswers, Instant),
     /// `None` from an answer without the anchor's blocks until the next complete one.
@@ -70,7 +70,11 @@ pub(crate) struct ComparedScorer {
 
 impl ComparedScorer {
     /// Waits until the scorer knows the second name.
-    pub(crate) async fn new(name: String, mut client: Client, uptime: Uptime) -> Result<Self> {
+    pub(crate) async fn new(
+        name: String,
+        mut client: Client,
+        uptime: ProcessUptimeTracker,
+    ) -> Result<Self> {
         let answers = retry(LIMIT, async || {
             let answers = ask(&mut client).await?;
             let is_complete = answers.anchor_blocks == ANCHOR_BLOCKS;
@@ -96,7 +100,11 @@ impl ComparedScorer {
 }
 
 /// Runs until aborted, or until the store has lost writes and perhaps the anchor.
-pub(crate) async fn compare(mut scorers: Vec<ComparedScorer>, pause: Duration, findings: Findings) {
+pub(crate) async fn compare(
+    mut scorers: Vec<ComparedScorer>,
+    pause: Duration,
+    findings: FindingsRecorder,
+) {
     loop {
         sleep(pause).await;
         scorers.rotate_left(1);

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 /// Follows one member through its starts, stops and freezes. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct Uptime(Arc<Mutex<State>>);
+pub(crate) struct ProcessUptimeTracker(Arc<Mutex<UptimeTimestamps>>);
 
 #[derive(Default)]
-struct State {
+struct UptimeTimestamps {
     /// `None` while the process is down, draining, frozen or short of CPU time.
     runs_since: Option<Instant>,
     /// When the process was first seen ready or answering.
@@ -20,7 +20,7 @@ struct State {
     ready_since: Option<Instant>,
 }
 
-impl Uptime {
+impl ProcessUptimeTracker {
     /// The process has been started or thawed.
     pub(crate) fn run(&self, now: Instant) {
         self.0.lock().runs_since.get_or_insert(now);
@@ -31,7 +31,7 @@ impl Uptime {
     }
 
     pub(crate) fn end(&self) {
-        *self.0.lock() = State::default();
+        *self.0.lock() = UptimeTimestamps::default();
     }
 
     /// A call has succeeded. A late answer of an earlier process is ignored.
@@ -71,7 +71,7 @@ mod tests {
     fn availability_is_required_only_while_a_process_is_loaded_and_running() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let uptime = Uptime::default();
+        let uptime = ProcessUptimeTracker::default();
 
         uptime.run(at(0));
         uptime.answered(at(1), at(3));

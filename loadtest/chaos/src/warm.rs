@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, matched};
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::fleet::ENGINES;
 
 pub(crate) const MODEL: &str = "chaos-warm";
@@ -86,7 +86,7 @@ impl WarmEngine {
     pub(crate) async fn drive(
         warm: Arc<Mutex<Self>>,
         mut working: watch::Receiver<bool>,
-        findings: Findings,
+        findings: FindingsRecorder,
     ) {
         while working.wait_for(|working| *working).await.is_ok() {
             let mut warm = warm.lock().await;
@@ -103,7 +103,7 @@ impl WarmEngine {
     ///
     /// Stale entries stay until there are enough for a sweep. So once all predictions are right,
     /// an outage adds more.
-    pub(crate) async fn await_convergence(&mut self, limit: Duration, findings: &Findings) {
+    pub(crate) async fn await_convergence(&mut self, limit: Duration, findings: &FindingsRecorder) {
         let began = Instant::now();
         let converged = retry_promptly(limit, async || {
             for _ in 0..TURNOVER_PROMPTS {

@@ -12,12 +12,12 @@ use tokio::sync::{Mutex, RwLock, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::chains::AppendedChains;
+use crate::chains::PublisherChainRecords;
 use crate::checker::ScorerInvariantChecker;
 use crate::client::Client;
 use crate::cluster::SystemUnderTest;
 use crate::compare::compare;
-use crate::findings::Findings;
+use crate::findings::FindingsRecorder;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::ObservedIncarnations;
 use crate::revisions::RevisionTimeline;
@@ -31,14 +31,14 @@ use crate::{Backend, Settings, recovery};
 /// Concurrent writers, each with a publisher of its own.
 const WRITERS: u32 = 4;
 
-pub(crate) struct World {
+pub(crate) struct ChaosTestbed {
     /// Comes first, so that the callers are dropped before the processes.
     tasks: JoinSet<()>,
     pub(crate) cluster: SystemUnderTest,
     pub(crate) fleet: Fleet,
-    pub(crate) findings: Findings,
+    pub(crate) findings: FindingsRecorder,
     pub(crate) last_ack: SharedAckTracker,
-    pub(crate) chains: Vec<AppendedChains>,
+    pub(crate) chains: Vec<PublisherChainRecords>,
     /// Whether the schedulers have their peak of requests.
     pub(crate) at_peak: watch::Sender<bool>,
     revisions: RevisionTimeline,
@@ -47,13 +47,13 @@ pub(crate) struct World {
     in_flight: Arc<RwLock<()>>,
 }
 
-impl World {
+impl ChaosTestbed {
     /// On return all processes are ready and the load is paused.
     pub(crate) async fn start(
         settings: &Settings,
         dir: &Path,
         seed: u64,
-        findings: &Findings,
+        findings: &FindingsRecorder,
     ) -> Result<Self> {
         let fleet = Fleet::start(seed, settings, findings).await?;
         let mut warm = WarmEngine::start(seed).await?;
@@ -108,7 +108,7 @@ impl World {
 
     fn start_writers(&mut self) {
         for publisher in 0..WRITERS {
-            let chains = AppendedChains::new(publisher);
+            let chains = PublisherChainRecords::new(publisher);
             self.chains.push(chains.clone());
             let writer = ChainAppender {
                 chains,

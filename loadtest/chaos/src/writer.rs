@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::chains::AppendedChains;
-use crate::findings::Findings;
+use crate::chains::PublisherChainRecords;
+use crate::findings::FindingsRecorder;
 use crate::revisions::RevisionTimeline;
 
 /// One attempt at one node.
@@ -37,11 +37,11 @@ const LEADER_HINT: &str = "kvatlas-leader";
 /// The acknowledgements of all writers.
 #[derive(Clone, Default)]
 pub(crate) struct SharedAckTracker {
-    inner: Arc<Mutex<Acks>>,
+    inner: Arc<Mutex<AckTimes>>,
 }
 
 #[derive(Default)]
-struct Acks {
+struct AckTimes {
     /// When the most recently sent of the acknowledged appends was sent and answered.
     newest: Option<(Instant, Instant)>,
     answered: Option<Instant>,
@@ -89,7 +89,7 @@ impl SharedAckTracker {
 
 /// Writes one publisher's chains.
 pub(crate) struct ChainAppender {
-    pub(crate) chains: AppendedChains,
+    pub(crate) chains: PublisherChainRecords,
     /// `host:port` of every node.
     pub(crate) addresses: Vec<String>,
     pub(crate) certificates: Option<Certificates>,
@@ -98,7 +98,7 @@ pub(crate) struct ChainAppender {
     pub(crate) in_flight: Arc<RwLock<()>>,
     pub(crate) last: SharedAckTracker,
     pub(crate) revisions: RevisionTimeline,
-    pub(crate) findings: Findings,
+    pub(crate) findings: FindingsRecorder,
     pub(crate) pause_factor: u32,
 }
 

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 
 use measure::measure;
-use structures::{KvIndexAdapter, ConcurrentRadix, KvatlasIndex, SmgRadix};
+use structures::{KvIndexAdapter, DynamoRadixAdapter, KvatlasIndex, SmgRadix};
 use workload::{Scenario, generate};
 
 /// Compares prefix indexes: lookup times, apply rates, memory, exactness.
@@ -77,7 +77,7 @@ fn child(structure: IndexImplementation, scenario: &Scenario) -> Result<ExitCode
     let figures = match structure {
         IndexImplementation::Kvatlas => measure::<KvatlasIndex>(&trace),
         IndexImplementation::KvIndex => measure::<KvIndexAdapter>(&trace),
-        IndexImplementation::Dynamo => measure::<ConcurrentRadix>(&trace),
+        IndexImplementation::Dynamo => measure::<DynamoRadixAdapter>(&trace),
         IndexImplementation::SmgRadix => measure::<SmgRadix>(&trace),
     };
     println!("| {structure:?} | {figures} |");

@@ -18,7 +18,7 @@ const WRITE_RATE: f64 = 500_000.0;
 const LOOKUPS: usize = 20_000;
 const BESIDE: Duration = Duration::from_secs(3);
 
-pub(crate) struct Figures {
+pub(crate) struct IndexBenchmarkResults {
     /// Blocks per second.
     stores: f64,
     churn: f64,
@@ -31,13 +31,13 @@ pub(crate) struct Figures {
     asked: usize,
 }
 
-impl Figures {
+impl IndexBenchmarkResults {
     pub(crate) fn is_exact(&self) -> bool {
         self.exact == self.asked
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for IndexBenchmarkResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.2} | {:.2}", self.stores / 1e6, self.churn / 1e6)?;
         for nanos in self.alone.iter().chain(&self.beside) {
@@ -53,7 +53,7 @@ impl fmt::Display for Figures {
 }
 
 /// Replays the trace to a new structure.
-pub(crate) fn measure<S: BenchmarkedIndex>(trace: &Trace) -> Figures {
+pub(crate) fn measure<S: BenchmarkedIndex>(trace: &Trace) -> IndexBenchmarkResults {
     let before = live_bytes();
     let mut subject = S::new(trace);
     let stores = replay(&mut subject, trace, &trace.load);
@@ -82,7 +82,7 @@ pub(crate) fn measure<S: BenchmarkedIndex>(trace: &Trace) -> Figures {
         })
         .collect();
     restarts.sort_unstable_by(f64::total_cmp);
-    Figures {
+    IndexBenchmarkResults {
         stores,
         churn,
         alone,
@@ -176,7 +176,7 @@ fn beside<S: BenchmarkedIndex>(subject: &mut S, trace: &Trace) -> [f64; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::structures::{KvIndexAdapter, ConcurrentRadix, KvatlasIndex};
+    use crate::structures::{KvIndexAdapter, DynamoRadixAdapter, KvatlasIndex};
     use crate::workload::{Scenario, generate};
 
     #[test]
@@ -194,6 +194,6 @@ mod tests {
 
         assert!(measure::<KvatlasIndex>(&trace).is_exact());
         assert!(measure::<KvIndexAdapter>(&trace).is_exact());
-        assert!(measure::<ConcurrentRadix>(&trace).is_exact());
+        assert!(measure::<DynamoRadixAdapter>(&trace).is_exact());
     }
 }

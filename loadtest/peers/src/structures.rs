@@ -225,12 +225,12 @@ impl BenchmarkedIndex for KvIndexAdapter {
 
 /// Dynamo's concurrent tree behind its thread pool, here of one thread: events go to that
 /// thread, lookups run on the caller's.
-pub(crate) struct ConcurrentRadix {
+pub(crate) struct DynamoRadixAdapter {
     pool: ThreadPoolIndexer<ConcurrentRadixTreeCompressed>,
     events: u64,
 }
 
-impl BenchmarkedIndex for ConcurrentRadix {
+impl BenchmarkedIndex for DynamoRadixAdapter {
     type Event = RouterEvent;
     type Reader = Vec<LocalBlockHash>;
 

@@ -26,10 +26,10 @@ const ADVICE: &str = "this machine cannot limit a process; with cgroup v1 run as
 
 /// A group for [`crate::Server::cgroup`], at first without limits. It is removed when dropped.
 #[derive(Debug)]
-pub struct Cgroup(Folders);
+pub struct Cgroup(CgroupPaths);
 
 #[derive(Debug)]
-enum Folders {
+enum CgroupPaths {
     V1 { cpu: PathBuf, memory: PathBuf },
     V2(PathBuf),
 }
@@ -37,7 +37,7 @@ enum Folders {
 impl Cgroup {
     /// With version 2, the first call must come before this process starts another.
     pub fn new() -> Result<Self> {
-        static PARENT: LazyLock<Result<Folders>> = LazyLock::new(Folders::of_this_process);
+        static PARENT: LazyLock<Result<CgroupPaths>> = LazyLock::new(CgroupPaths::of_this_process);
         static GROUPS: AtomicU64 = AtomicU64::new(0);
 
         let parent = PARENT
@@ -62,12 +62,12 @@ impl Cgroup {
         let weight = cores.map_or(1, |_| LIMITED_WEIGHT);
 
         match &self.0 {
-            Folders::V1 { cpu, .. } => {
+            CgroupPaths::V1 { cpu, .. } => {
                 write(cpu, "cpu.shares", 1024 * weight)?;
                 write(cpu, "cpu.cfs_period_us", period)?;
                 write(cpu, "cpu.cfs_quota_us", quota)
             }
-            Folders::V2(group) => {
+            CgroupPaths::V2(group) => {
                 write(group, "cpu.weight", 100 * weight)?;
                 write(group, "cpu.max", format!("{quota} {period}"))
             }
@@ -77,8 +77,10 @@ impl Cgroup {
     /// `None` lifts the limit. The kernel kills a process that needs more, and does not swap.
     pub fn limit_memory(&self, bytes: Option<u64>) -> Result<()> {
         let (group, limit, swap) = match &self.0 {
-            Folders::V1 { memory, .. } => (memory, "memory.limit_in_bytes", "memory.swappiness"),
-            Folders::V2(group) => (group, "memory.max", "memory.swap.max"),
+            CgroupPaths::V1 { memory, .. } => {
+                (memory, "memory.limit_in_bytes", "memory.swappiness")
+            }
+            CgroupPaths::V2(group) => (group, "memory.max", "memory.swap.max"),
         };
 
         if group.join(swap).exists() {
@@ -98,8 +100,8 @@ impl Cgroup {
     fn limit_text(&self, limit: Option<u64>) -> String {
         match (limit, &self.0) {
             (Some(limit), _) => limit.to_string(),
-            (None, Folders::V1 { .. }) => "-1".to_owned(),
-            (None, Folders::V2(_)) => "max".to_owned(),
+            (None, CgroupPaths::V1 { .. }) => "-1".to_owned(),
+            (None, CgroupPaths::V2(_)) => "max".to_owned(),
         }
     }
 }
@@ -112,7 +114,7 @@ impl Drop for Cgroup {
     }
 }
 
-impl Folders {
+impl CgroupPaths {
     fn of_this_process() -> Result<Self> {
         let memberships =
             fs::read_to_string("/proc/self/cgroup").context("read /proc/self/cgroup")?;

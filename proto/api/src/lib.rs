@@ -27,13 +27,14 @@ pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
 pub use marks::{PromptCheckpoint, PromptPart};
 pub use routes::{
-    DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, RouteEndpoint,
+    DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteEndpoint,
+    RouteKindWithLimit,
 };
 pub use score::candidate::{Candidate, CandidateError, host_and_port};
-pub use score::encoded_answer::{EncodedAnswer, EndpointScoreIdentity};
-pub use score::encoded_request::EncodedRequest;
+pub use score::encoded_answer::{EncodedScoreResponse, EndpointScoreIdentity};
+pub use score::encoded_request::EncodedScoreRequest;
 pub use score::encoding::json_in_utf8;
-pub use score::misplaced::MisplacedInput;
+pub use score::misplaced::MisplacedInputError;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use score::size_class::{SIZE_CLASSES, size_class};
 pub use store::batch::{AppendRequest, InvalidBatch};
@@ -54,7 +55,7 @@ pub mod v1 {
     tonic::include_proto!("kvatlas.v1");
 }
 
-/// A server of `kvatlas.v1.Scorer` that takes an [`EncodedRequest`] and gives an [`EncodedAnswer`].
+/// A server of `kvatlas.v1.Scorer` that takes an [`EncodedScoreRequest`] and gives an [`EncodedScoreResponse`].
 #[allow(
     clippy::all,
     clippy::clone_on_ref_ptr,

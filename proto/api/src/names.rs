@@ -102,44 +102,48 @@ impl From<CacheGroup> for v1::CacheGroup {
 }
 
 /// An enum's number that this version does not know.
-pub(crate) struct UnknownValue {
+pub(crate) struct UnknownEnumNumber {
     pub(crate) field: &'static str,
     pub(crate) value: i32,
 }
 
-impl From<UnknownValue> for InvalidResponse {
-    fn from(unknown: UnknownValue) -> Self {
-        let UnknownValue { field, value } = unknown;
+impl From<UnknownEnumNumber> for InvalidResponse {
+    fn from(unknown: UnknownEnumNumber) -> Self {
+        let UnknownEnumNumber { field, value } = unknown;
         Self::Unknown { field, value }
     }
 }
 
 /// The element of `values` that has this number on the wire.
-pub(crate) fn known<T, W>(field: &'static str, value: i32, values: &[T]) -> Result<T, UnknownValue>
+pub(crate) fn known<T, W>(
+    field: &'static str,
+    value: i32,
+    values: &[T],
+) -> Result<T, UnknownEnumNumber>
 where
     T: Copy,
     W: From<T> + Into<i32>,
 {
     let has_number = |candidate: &&T| W::from(**candidate).into() == value;
     let found = values.iter().find(has_number).copied();
-    found.ok_or(UnknownValue { field, value })
+    found.ok_or(UnknownEnumNumber { field, value })
 }
 
-pub(crate) fn trust(value: i32) -> Result<Trust, UnknownValue> {
+pub(crate) fn trust(value: i32) -> Result<Trust, UnknownEnumNumber> {
     use Trust::{Estimated, Exact, Partial, Suspect};
     known::<_, v1::Trust>("trust", value, &[Estimated, Suspect, Partial, Exact])
 }
 
-pub(crate) fn profile(value: i32) -> Result<Profile, UnknownValue> {
+pub(crate) fn profile(value: i32) -> Result<Profile, UnknownEnumNumber> {
     let values = [Profile::Content, Profile::Engine];
     known::<_, v1::Profile>("profile", value, &values)
 }
 
-pub(crate) fn medium(value: i32) -> Result<Medium, UnknownValue> {
+pub(crate) fn medium(value: i32) -> Result<Medium, UnknownEnumNumber> {
     known::<_, v1::Medium>("medium", value, &Medium::ALL)
 }
 
-pub(crate) fn route_kind(value: i32) -> Result<RouteKind, UnknownValue> {
+pub(crate) fn route_kind(value: i32) -> Result<RouteKind, UnknownEnumNumber> {
     let values = [RouteKind::Speculative, RouteKind::Estimated];
     known::<_, v1::RouteKind>("kind", value, &values)
 }
@@ -156,7 +160,7 @@ pub(crate) fn publisher(
 }
 
 /// Combines the last fields of a `Space`.
-pub(crate) fn extras(wire: &v1::Space) -> Result<Extras, UnknownValue> {
+pub(crate) fn extras(wire: &v1::Space) -> Result<Extras, UnknownEnumNumber> {
     let lookahead =
         u8::try_from(wire.lookahead).map_err(|_| out_of_range("lookahead", wire.lookahead))?;
 
@@ -169,7 +173,7 @@ pub(crate) fn extras(wire: &v1::Space) -> Result<Extras, UnknownValue> {
 }
 
 /// `needs` may have a value that only newer versions know, which reads as `Unknown`.
-pub(crate) fn cache_group(group: v1::CacheGroup) -> Result<CacheGroup, UnknownValue> {
+pub(crate) fn cache_group(group: v1::CacheGroup) -> Result<CacheGroup, UnknownEnumNumber> {
     let number = group.number;
     Ok(CacheGroup {
         number: u16::try_from(number).map_err(|_| out_of_range("group.number", number))?,
@@ -184,9 +188,9 @@ pub(crate) fn cache_group(group: v1::CacheGroup) -> Result<CacheGroup, UnknownVa
     })
 }
 
-fn out_of_range(field: &'static str, value: u32) -> UnknownValue {
+fn out_of_range(field: &'static str, value: u32) -> UnknownEnumNumber {
     let value = value.cast_signed();
-    UnknownValue { field, value }
+    UnknownEnumNumber { field, value }
 }
 
 pub(crate) fn space(wire: v1::Space) -> Result<KeySpace, InvalidResponse> {

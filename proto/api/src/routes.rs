@@ -22,14 +22,14 @@ pub struct RouteEndpoint {
 pub struct RecordRoute {
     pub endpoint: RouteEndpoint,
     pub rank: Rank,
-    pub claim: RouteClaim,
+    pub claim: RouteKindWithLimit,
     /// The prompt's keys, from the first block on; 1 to [`limits::ROUTE_KEYS`].
     pub keys: Vec<BlockKey>,
 }
 
 /// What a route claims about the endpoint's cache, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouteClaim {
+pub enum RouteKindWithLimit {
     /// The engine will soon announce these blocks itself.
     Speculative {
         /// How long the route is valid: 1 to [`limits::ROUTE_LIFETIME_MS`] milliseconds.
@@ -76,7 +76,7 @@ impl RouteEndpoint {
     }
 }
 
-impl RouteClaim {
+impl RouteKindWithLimit {
     /// The kind's name, for metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -109,14 +109,14 @@ impl TryFrom<v1::RecordRouteRequest> for RecordRoute {
     }
 }
 
-fn claim(request: &v1::RecordRouteRequest) -> Result<RouteClaim, InvalidRoute> {
+fn claim(request: &v1::RecordRouteRequest) -> Result<RouteKindWithLimit, InvalidRoute> {
     let lifetime_ms = request.lifetime_ms;
     let capacity = request.capacity;
     let kind = names::route_kind(request.kind).map_err(|kind| InvalidRoute::Kind(kind.value))?;
 
     match kind {
         RouteKind::Speculative => match lifetime_ms {
-            1..=limits::ROUTE_LIFETIME_MS => Ok(RouteClaim::Speculative {
+            1..=limits::ROUTE_LIFETIME_MS => Ok(RouteKindWithLimit::Speculative {
                 lifetime: Duration::from_millis(lifetime_ms.into()),
             }),
             _ => Err(InvalidRoute::Lifetime(lifetime_ms)),
@@ -125,10 +125,10 @@ fn claim(request: &v1::RecordRouteRequest) -> Result<RouteClaim, InvalidRoute> {
             Err(InvalidRoute::LifetimeOfEstimated(lifetime_ms))
         }
         RouteKind::Estimated => match capacity {
-            0 => Ok(RouteClaim::Estimated {
+            0 => Ok(RouteKindWithLimit::Estimated {
                 capacity: DEFAULT_ROUTE_CAPACITY,
             }),
-            1..=limits::ROUTE_CAPACITY => Ok(RouteClaim::Estimated { capacity }),
+            1..=limits::ROUTE_CAPACITY => Ok(RouteKindWithLimit::Estimated { capacity }),
             _ => Err(InvalidRoute::Capacity(capacity)),
         },
     }

@@ -42,8 +42,8 @@ mod version;
 
 pub use algorithm::HashAlgorithm;
 pub use digest::EngineDigest;
-pub use hasher::{EngineChain, EngineHasher};
+pub use hasher::{EngineChainHasher, EngineHasher};
 pub use python::hash_of_tokens;
 pub use rules::{HashRules, HashRulesError};
-pub use tuple::{EngineExtras, LoraKey, LoraKeyError};
+pub use tuple::{BlockHashExtras, LoraKey, LoraKeyError};
 pub use version::{EngineVersion, EngineVersionError};

@@ -24,17 +24,17 @@ pub use ids::{
     BlockKey, EngineHash, FIRST_MEDIA_TOKEN, Holder, Incarnation, Revision, StreamId, Timestamp,
     TokenId,
 };
-pub use keys::content::{ContentChain, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
+pub use keys::content::{ContentChainHasher, LocalHash, SEED as CONTENT_SEED, opaque_local_hash};
 pub use keys::extras::{
-    CacheSalt, ExtraKey, ExtraKeyRef, Lora, MediaItem, MultimodalKeyForm, PromptContext,
-    PromptExtras, block_extras, event_extras,
+    CacheSalt, ExtraKey, ExtraKeyRef, Lora, MediaItem, MultimodalKeyForm, PromptExtras,
+    PromptExtrasRef, block_extras, event_extras,
 };
 pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
-pub use keys::inner::{AT_BLOCK_END, InnerMarkerInput, inner_marker_key};
+pub use keys::inner::{AT_BLOCK_END, PromptWithBlockKeys, inner_marker_key};
 pub use keys::layout::{CacheLayout, LayoutGroup};
 pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys, sglang_keys};
 pub use keys::space::{Extras, KEY_VERSION, KeySpace, Profile, Scope};
-pub use keys::text::TextSpace;
+pub use keys::text::TextKeySpace;
 pub use medium::{Medium, MediumSet, UnknownMedium, tier_hash};
 pub use state::cache_fill::{CacheFillTracker, FillSample, OverfullMedium};
 pub use state::change::{

@@ -9,16 +9,16 @@ mod scheme;
 
 pub use scheme::HashScheme;
 
-use crate::engine::{EngineExtras, EngineHasher, sglang};
+use crate::engine::{BlockHashExtras, EngineHasher, sglang};
 use crate::{
-    Ancestry, BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, Extras, InnerMarkerInput,
-    KeySpace, LocalHash, Lora, MediaItem, MultimodalKeyForm, Profile, PromptContext, Publisher,
-    Scope, TokenId, content_keys, engine_keys, opaque_local_hash,
+    Ancestry, BlockKey, CacheSalt, ContentChainHasher, Coverage, EngineHash, Extras, KeySpace,
+    LocalHash, Lora, MediaItem, MultimodalKeyForm, Profile, PromptExtrasRef, PromptWithBlockKeys,
+    Publisher, Scope, TokenId, content_keys, engine_keys, opaque_local_hash,
 };
 
 /// A prompt, and the key space in which an engine may have stored it.
 #[derive(Clone, Copy)]
-pub struct LinkPrompt<'a> {
+pub struct PromptToLink<'a> {
     pub space: &'a KeySpace,
     pub tokens: &'a [TokenId],
     pub salt: Option<&'a CacheSalt>,
@@ -32,13 +32,13 @@ pub struct LinkPrompt<'a> {
 
 /// A prompt's blocks, with the keys that the engine's events would have given them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PromptChain {
+pub struct PromptKeysAndHashes {
     pub keys: Vec<BlockKey>,
     /// One for each key, or none.
     pub hashes: Vec<EngineHash>,
 }
 
-impl PromptChain {
+impl PromptKeysAndHashes {
     /// Leaves out the blocks that no answer has room for.
     #[must_use]
     pub fn new(mut keys: Vec<BlockKey>, mut hashes: Vec<EngineHash>) -> Self {
@@ -72,10 +72,10 @@ impl PromptChain {
     }
 }
 
-impl LinkPrompt<'_> {
+impl PromptToLink<'_> {
     /// The chain without hashes. It is empty in profile `engine`, whose keys are made of hashes.
     #[must_use]
-    pub fn keys_only(&self) -> PromptChain {
+    pub fn keys_only(&self) -> PromptKeysAndHashes {
         let mut keys = Vec::new();
         if self.space.profile == Profile::Content {
             let form = self
@@ -92,13 +92,13 @@ impl LinkPrompt<'_> {
                 &mut keys,
             );
         }
-        PromptChain::new(keys, Vec::new())
+        PromptKeysAndHashes::new(keys, Vec::new())
     }
 
     /// One chain for each way in which the engine's versions hash the prompt's adapter, salt and
     /// multimodal items, the newest way first.
     #[must_use]
-    pub fn chains(&self, scheme: &HashScheme) -> Vec<PromptChain> {
+    pub fn chains(&self, scheme: &HashScheme) -> Vec<PromptKeysAndHashes> {
         let block_size = self.space.block_size;
         if block_size == 0 || self.space.group().is_some() {
             return Vec::new();
@@ -128,11 +128,15 @@ impl LinkPrompt<'_> {
         chains
     }
 
-    fn vllm_chains(&self, hashers: &[EngineHasher], hashes_per_block: u32) -> Vec<PromptChain> {
+    fn vllm_chains(
+        &self,
+        hashers: &[EngineHasher],
+        hashes_per_block: u32,
+    ) -> Vec<PromptKeysAndHashes> {
         let adapters = self.possible_adapters();
         let first_block = self.space.block_size as usize + usize::from(self.space.lookahead());
 
-        let mut chains: Vec<PromptChain> = Vec::new();
+        let mut chains: Vec<PromptKeysAndHashes> = Vec::new();
         for hasher in hashers {
             for adapter in &adapters {
                 let context = self.context(adapter.as_ref());
@@ -156,7 +160,7 @@ impl LinkPrompt<'_> {
         hasher: &EngineHasher,
         hashes_per_block: u32,
         tokens: &[TokenId],
-        context: &PromptContext<'_>,
+        context: &PromptExtrasRef<'_>,
     ) -> Vec<EngineHash> {
         let hashed = KeySpace {
             block_size: self.space.block_size / hashes_per_block,
@@ -174,7 +178,7 @@ impl LinkPrompt<'_> {
             .collect()
     }
 
-    fn sglang_chains(&self) -> Vec<PromptChain> {
+    fn sglang_chains(&self) -> Vec<PromptKeysAndHashes> {
         let has_pairs = match self.space.lookahead() {
             0 => false,
             1 => true,
@@ -183,9 +187,9 @@ impl LinkPrompt<'_> {
 
         // SGLang's events name no multimodal items. The versions that publish no salt hash none
         // either.
-        let context = PromptContext {
+        let context = PromptExtrasRef {
             salt: self.salt.filter(|_| self.space.extras != Extras::Hidden),
-            ..PromptContext::default()
+            ..PromptExtrasRef::default()
         };
         let salt = context.effective_salt();
         let pages =
@@ -211,8 +215,8 @@ impl LinkPrompt<'_> {
         &self,
         hashes: Vec<EngineHash>,
         form: MultimodalKeyForm,
-        context: &PromptContext<'_>,
-    ) -> PromptChain {
+        context: &PromptExtrasRef<'_>,
+    ) -> PromptKeysAndHashes {
         let mut keys = Vec::new();
         if self.space.profile == Profile::Engine {
             let scope = self.space.scope();
@@ -224,15 +228,15 @@ impl LinkPrompt<'_> {
         } else {
             let _ = content_keys(self.space, form, None, self.tokens, context, &mut keys);
         }
-        PromptChain::new(keys, hashes)
+        PromptKeysAndHashes::new(keys, hashes)
     }
 
-    fn inner_keys(&self, form: MultimodalKeyForm, context: &PromptContext<'_>) -> Vec<BlockKey> {
+    fn inner_keys(&self, form: MultimodalKeyForm, context: &PromptExtrasRef<'_>) -> Vec<BlockKey> {
         let outer = self.space.outer();
         let mut block_keys = Vec::new();
         let _ = content_keys(&outer, form, None, self.tokens, context, &mut block_keys);
 
-        let prompt = InnerMarkerInput {
+        let prompt = PromptWithBlockKeys {
             tokens: self.tokens,
             context,
             form,
@@ -251,15 +255,15 @@ impl LinkPrompt<'_> {
     ) -> Vec<BlockKey> {
         let mut check = self.configured.and_then(|hasher| {
             let lora = adapter.map(|lora| hasher.lora_key(lora)).transpose().ok()?;
-            let extras = EngineExtras {
+            let extras = BlockHashExtras {
                 lora,
-                ..EngineExtras::default()
+                ..BlockHashExtras::default()
             };
             Some((hasher, hasher.root(), extras))
         });
 
         let scope = self.space.scope();
-        let mut content = ContentChain::root();
+        let mut content = ContentChainHasher::root();
         let mut keys = Vec::with_capacity(hashes.len());
         for (block, hash) in self
             .tokens
@@ -296,8 +300,8 @@ impl LinkPrompt<'_> {
         }
     }
 
-    fn context<'a>(&'a self, lora: Option<&'a Lora>) -> PromptContext<'a> {
-        PromptContext {
+    fn context<'a>(&'a self, lora: Option<&'a Lora>) -> PromptExtrasRef<'a> {
+        PromptExtrasRef {
             lora,
             items: self.items,
             salt: self.salt,

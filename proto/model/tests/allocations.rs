@@ -3,7 +3,7 @@
 use allocation_counter::measure;
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, Extras, KeySpace, LocalHash, MultimodalKeyForm, Profile, PromptContext, TokenId,
+    BlockKey, Extras, KeySpace, LocalHash, MultimodalKeyForm, Profile, PromptExtrasRef, TokenId,
     content_keys, engine_keys,
 };
 
@@ -41,7 +41,7 @@ fn content_keys_allocate_nothing_per_block() {
                     form,
                     None,
                     &ids,
-                    &PromptContext::default(),
+                    &PromptExtrasRef::default(),
                     &mut keys,
                 );
             });
@@ -73,7 +73,7 @@ fn engine_keys_allocate_nothing_per_block() {
             let space = space(Profile::Engine, block_size);
             let counted = |tokens: usize| {
                 let (ids, mut keys) = (prompt(tokens), Vec::with_capacity(tokens));
-                let context = PromptContext::default();
+                let context = PromptExtrasRef::default();
                 let info = measure(|| {
                     let _ = engine_keys(&space, &hasher, &ids, &context, &mut keys);
                 });

@@ -116,7 +116,7 @@ fn cost_of(
 mod tests {
     use router_cost::Load;
     use router_discovery::{PoolEndpoint, PoolView};
-    use router_monitor::{EngineLoad, Engines, MonitorSettings};
+    use router_monitor::{EngineMetricsSample, Engines, MonitorSettings};
 
     use super::*;
 
@@ -161,7 +161,7 @@ mod tests {
         let engines = Engines::new(MonitorSettings::default(), receiver).unwrap();
         let snapshot = engines.current();
         for engine in snapshot.all().filter(|it| it.endpoint.name != "not asked") {
-            engine.sampled(EngineLoad::of(Load::default()));
+            engine.sampled(EngineMetricsSample::of(Load::default()));
         }
 
         let pods = engines_by_pod(&snapshot);

@@ -35,7 +35,7 @@ impl From<AdapterId> for u64 {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum AdapterState {
+pub enum AdapterAvailability {
     /// The adapter is on the GPU, or the request has none.
     #[default]
     Ready,
@@ -137,7 +137,7 @@ impl SentAdapters {
         found.map(|(_, used)| used)
     }
 
-    pub(crate) fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterState {
+    pub(crate) fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterAvailability {
         let is_reported = |adapter| reported.active().any(|other| other == adapter);
         let unreported = self
             .0
@@ -145,12 +145,12 @@ impl SentAdapters {
             .filter(|(other, used)| used.requests > 0 && !is_reported(*other))
             .map(|(other, _)| *other);
         if is_reported(adapter) || unreported.clone().any(|other| other == adapter) {
-            return AdapterState::Ready;
+            return AdapterAvailability::Ready;
         }
 
         let busy_slots = unreported.count() + reported.active().count();
         if reported.slots > 0 && busy_slots >= reported.slots {
-            return AdapterState::NoSlot;
+            return AdapterAvailability::NoSlot;
         }
 
         // Engines keep the adapters that were used last.
@@ -167,9 +167,9 @@ impl SentAdapters {
                 .any(|(other, _)| *other == adapter),
         };
         if is_kept {
-            AdapterState::Ready
+            AdapterAvailability::Ready
         } else {
-            AdapterState::Absent
+            AdapterAvailability::Absent
         }
     }
 }

@@ -55,7 +55,7 @@ const PRIORITY_FACTOR: u32 = 4;
 
 /// The first request of a conversation, or one whose context has been evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NewContext {
+pub struct ConversationToAdmit {
     pub prompt_tokens: u32,
     /// The most of them that any engine holds.
     pub cached_tokens: u32,
@@ -64,14 +64,14 @@ pub struct NewContext {
 
 /// The other new contexts that one picker has for the same engines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OtherNewContexts {
+pub struct CompetingAdmissions {
     /// The tokens of those that have passed, and that the demand does not have yet.
     pub reserved_tokens: u64,
     /// For how long some have been waiting, without a break. `None` if none is.
     pub held_for: Option<Duration>,
 }
 
-impl NewContext {
+impl ConversationToAdmit {
     /// Whether the request goes on with a cached context of `previous_tokens`, and so adds no new context.
     pub(crate) fn continues(&self, previous_tokens: u32) -> bool {
         let continued = previous_tokens.min(self.prompt_tokens);
@@ -87,7 +87,7 @@ impl NewContext {
     pub fn may_pass(
         &self,
         demand: &EngineGroupDemand,
-        others: OtherNewContexts,
+        others: CompetingAdmissions,
         waited: Duration,
     ) -> bool {
         // The work of reserved requests is not in the demand yet, so they take the time one by one.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::adapters::AdapterState;
+use crate::adapters::AdapterAvailability;
 use crate::load::{InFlightLoad, Load};
 use crate::share::share;
 
@@ -26,7 +26,7 @@ pub struct Candidate {
     pub fetched_tokens: u32,
     /// The time that fetching them takes.
     pub fetch_seconds: f64,
-    pub adapter: AdapterState,
+    pub adapter: AdapterAvailability,
     /// The time that the way to a peer takes. Zero marks an engine of this picker's cluster.
     pub delay: Duration,
 }

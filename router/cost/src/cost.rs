@@ -1,19 +1,19 @@
 //! The cost of a request at one candidate: seconds of delay for the request itself and for the other
-//! requests there. The cost is a sum of terms, each a method of [`CostTerms`], and [`CostTerms::sum`] adds
+//! requests there. The cost is a sum of terms, each a method of [`CandidateCostCalculator`], and [`CandidateCostCalculator::sum`] adds
 //! them up.
 //!
 //! # Adding a term
 //!
-//! 1. Write a method of [`CostTerms`] that returns seconds. The result must be finite and at least 0 for
+//! 1. Write a method of [`CandidateCostCalculator`] that returns seconds. The result must be finite and at least 0 for
 //!    any input, because engines report nonsense too: [`share`] clamps a ratio and turns NaN into 0.
 //!    Multiply by `self.pace` if a slower engine takes longer for it.
-//! 2. Add the method to one of the four parts in [`CostTerms::sum`]. Use `wait` only for a delay of the
+//! 2. Add the method to one of the four parts in [`CandidateCostCalculator::sum`]. Use `wait` only for a delay of the
 //!    first token, because that part also decides whether a request leaves for a peer or is refused. A price
 //!    that delays nobody fits `displace` best, and `kvatlas why` shows it under that name. A fifth
 //!    part would change `routes.proto`, `kvatlas why` and the dashboard.
 //! 3. Name the term in the table "The cost" of `docs/concepts/routing.md`, and add a case to `tests/suite/rules.rs`.
 //!
-//! That is all, unless the term needs an input that [`CostTerms`] cannot reach yet:
+//! That is all, unless the term needs an input that [`CandidateCostCalculator`] cannot reach yet:
 //!
 //! | new input | what else to touch |
 //! |---|---|
@@ -22,7 +22,7 @@
 //! | a metric of the engine | A field of `Load` in `load.rs`, read in `router/monitor`. Pickers send `Load` to each other in postcard, so raise `FORMAT` in that crate's `sharing.rs` |
 //! | a count of the requests in flight | A field of `InFlightLoad` in `load.rs`, kept in `sent.rs`, and divided among a peer's ranks in `cost/peer.rs`. A new field of `SentRequest` also goes into `news.proto` |
 //! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
-//! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`CostModel::new`] |
+//! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`RequestCostModel::new`] |
 //!
 //! The fleet study (`docs/benchmarks/README.md`) shows whether a term helps. Its figures for a seed depend
 //! on the order of the floating-point operations, so add a new term at the end of its sum.
@@ -36,7 +36,7 @@ use std::fmt;
 
 use self::pool_means::PoolMeans;
 use self::popular::PopularPrefix;
-use crate::adapters::AdapterState;
+use crate::adapters::AdapterAvailability;
 use crate::candidate::Candidate;
 use crate::capacity::cache_seconds;
 use crate::policy::Policy;
@@ -105,15 +105,15 @@ impl fmt::Display for Cost {
 }
 
 /// One request at one candidate: everything that a term can read.
-struct CostTerms<'a> {
+struct CandidateCostCalculator<'a> {
     policy: &'a Policy,
     pool: &'a PoolMeans,
     /// What is the same at all candidates, such as the prompt's length.
-    model: &'a CostModel<'a>,
+    model: &'a RequestCostModel<'a>,
     candidate: &'a Candidate,
     /// Tokens of the prompt that the candidate must compute or fetch.
     missing_tokens: f64,
-    /// The candidate's entry of [`CostModel::copy_seconds`].
+    /// The candidate's entry of [`RequestCostModel::copy_seconds`].
     copy_seconds: f64,
     fetch_saving: FetchSaving,
     /// How much slower than the pool's mean the engine is; 1: as fast.
@@ -124,7 +124,7 @@ struct CostTerms<'a> {
     context_tokens: f64,
 }
 
-impl CostTerms<'_> {
+impl CandidateCostCalculator<'_> {
     fn sum(&self) -> Cost {
         Cost {
             wait: self.turn_seconds()
@@ -197,9 +197,9 @@ impl CostTerms<'_> {
     fn fixed_seconds(&self) -> f64 {
         let load_seconds = f64::from(self.policy.adapter_load_ms) / 1e3;
         let adapter_seconds = match self.candidate.adapter {
-            AdapterState::Ready => 0.0,
-            AdapterState::Absent => load_seconds,
-            AdapterState::NoSlot => load_seconds + self.pool.reply_seconds / 2.0,
+            AdapterAvailability::Ready => 0.0,
+            AdapterAvailability::Absent => load_seconds,
+            AdapterAvailability::NoSlot => load_seconds + self.pool.reply_seconds / 2.0,
         };
 
         self.candidate.delay.as_secs_f64() + adapter_seconds
@@ -279,7 +279,7 @@ struct FetchSaving {
 }
 
 /// One request at all candidates: the figures that are computed once, before any term.
-pub(crate) struct CostModel<'a> {
+pub(crate) struct RequestCostModel<'a> {
     policy: &'a Policy,
     pub(crate) candidates: &'a [Candidate],
     /// If the prompt's length is unknown, the longest match at any endpoint.
@@ -297,7 +297,7 @@ pub(crate) struct CostModel<'a> {
     pool: PoolMeans,
 }
 
-impl<'a> CostModel<'a> {
+impl<'a> RequestCostModel<'a> {
     pub(crate) fn new(
         policy: &'a Policy,
         request: &SelectionRequest,
@@ -381,7 +381,7 @@ impl<'a> CostModel<'a> {
         self.pool.uncached_tokens * self.pool.token_seconds
     }
 
-    fn terms(&self, index: usize, copy_seconds: f64) -> CostTerms<'_> {
+    fn terms(&self, index: usize, copy_seconds: f64) -> CandidateCostCalculator<'_> {
         let candidate = &self.candidates[index];
         let requests = self.pool.requests_at(candidate);
 
@@ -390,7 +390,7 @@ impl<'a> CostModel<'a> {
         // Only the cache's usage shows what the replies have grown to.
         let in_cache = self.pool.kv_tokens(candidate) * candidate.remaining_usage();
 
-        CostTerms {
+        CandidateCostCalculator {
             policy: self.policy,
             pool: &self.pool,
             model: self,

@@ -20,8 +20,8 @@ use hashbrown::HashMap;
 use self::other_parts::OtherPickerRequests;
 use self::own_part::OwnRequests;
 use crate::{
-    AdapterId, AdapterState, Adapters, ConversationHash, EndpointUsage, InFlightLoad, Load,
-    NewContext, Policy, PreviousTurn, SentRequest, SentRequestId, SentRequests,
+    AdapterAvailability, AdapterId, Adapters, ConversationHash, ConversationToAdmit, EndpointUsage,
+    InFlightLoad, Load, Policy, PreviousTurn, SentRequest, SentRequestId, SentRequests,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause
@@ -70,13 +70,13 @@ pub struct RequestState<E> {
     pub left: Vec<Placement<E>>,
     pub sent_at: Instant,
     /// `None` while the prompt is pending.
-    pub prefill: Option<(PrefillEnd, Instant)>,
+    pub prefill: Option<(PrefillEndReason, Instant)>,
     pub ended_at: Option<Instant>,
 }
 
 /// How a prompt has stopped being pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PrefillEnd {
+pub enum PrefillEndReason {
     /// A stream has had its first token, whose time tells the engine's speed.
     FirstToken,
     /// The prompt was computed at an unknown time, or is computed elsewhere.
@@ -87,7 +87,7 @@ pub enum PrefillEnd {
 
 #[derive(Debug)]
 pub struct RequestLedger<E> {
-    records: EndpointRecords<E>,
+    records: SentRequestsByPlacement<E>,
     own: OwnRequests<E>,
     /// By picker.
     others: HashMap<u64, OtherPickerRequests<E>>,
@@ -104,7 +104,7 @@ struct LastResumedConversation<E> {
 }
 
 #[derive(Debug)]
-struct EndpointRecords<E> {
+struct SentRequestsByPlacement<E> {
     by_placement: HashMap<Placement<E>, SentRequests>,
     policy: Policy,
     added_tokens: u64,
@@ -116,13 +116,13 @@ struct LedgerEntry<E> {
     at_engine: (Placement<E>, SentRequestId),
     at_rank: Option<(Placement<E>, SentRequestId)>,
     uncached_tokens: u32,
-    prefill: Option<PrefillEnd>,
+    prefill: Option<PrefillEndReason>,
 }
 
 impl<E: Copy + Eq + Hash> RequestLedger<E> {
     pub fn new(policy: Policy) -> Self {
         Self {
-            records: EndpointRecords {
+            records: SentRequestsByPlacement {
                 by_placement: HashMap::new(),
                 policy,
                 added_tokens: 0,
@@ -180,8 +180,8 @@ impl<E: Copy + Eq + Hash> RequestLedger<E> {
         &self,
         engines: impl Iterator<Item = (E, Option<Load>)>,
         conversation: ConversationHash,
-        request: NewContext,
-    ) -> Option<NewContext> {
+        request: ConversationToAdmit,
+    ) -> Option<ConversationToAdmit> {
         let mut new_context = request;
         for (engine, load) in engines {
             let Some(record) = self.records.by_placement.get(&Placement::whole(engine)) else {
@@ -227,7 +227,7 @@ impl<E: Copy + Eq + Hash> RequestLedger<E> {
         placement: Placement<E>,
         adapter: AdapterId,
         reported: &Adapters,
-    ) -> AdapterState {
+    ) -> AdapterAvailability {
         match self.records.by_placement.get(&placement) {
             Some(record) => record.adapter(adapter, reported),
             None => SentRequests::default().adapter(adapter, reported),
@@ -266,7 +266,7 @@ impl<E: Copy + Eq + Hash> RequestLedger<E> {
     }
 }
 
-impl<E: Copy + Eq + Hash> EndpointRecords<E> {
+impl<E: Copy + Eq + Hash> SentRequestsByPlacement<E> {
     fn enter(&mut self, placement: Placement<E>, state: &RequestState<E>) -> LedgerEntry<E> {
         let request = &state.request;
         let counted_tokens = request.continued_tokens.max(request.shared.tokens);
@@ -287,19 +287,24 @@ impl<E: Copy + Eq + Hash> EndpointRecords<E> {
     }
 
     /// Returns whether anything has changed. Only a refusal follows another end of the prefill.
-    fn end_prefill(&mut self, entry: &mut LedgerEntry<E>, end: PrefillEnd, now: Instant) -> bool {
+    fn end_prefill(
+        &mut self,
+        entry: &mut LedgerEntry<E>,
+        end: PrefillEndReason,
+        now: Instant,
+    ) -> bool {
         let is_new = match entry.prefill {
             None => true,
-            Some(earlier) => end == PrefillEnd::Refused && earlier != end,
+            Some(earlier) => end == PrefillEndReason::Refused && earlier != end,
         };
         if !is_new {
             return false;
         }
 
         let change = match end {
-            PrefillEnd::FirstToken => SentRequests::first_token,
-            PrefillEnd::Untimed => SentRequests::end_prefill,
-            PrefillEnd::Refused => SentRequests::refuse,
+            PrefillEndReason::FirstToken => SentRequests::first_token,
+            PrefillEndReason::Untimed => SentRequests::end_prefill,
+            PrefillEndReason::Refused => SentRequests::refuse,
         };
         entry.prefill = Some(end);
         self.update(entry, change, now);

@@ -37,22 +37,22 @@ mod share;
 mod shortlist;
 mod speed;
 
-pub use adapters::{AdapterId, AdapterState, Adapters};
-pub use admission::{ADMISSION_INTERVAL, NewContext, OtherNewContexts, WAIT_MAX};
+pub use adapters::{AdapterAvailability, AdapterId, Adapters};
+pub use admission::{ADMISSION_INTERVAL, CompetingAdmissions, ConversationToAdmit, WAIT_MAX};
 pub use candidate::{Candidate, PrefixSharing, share_of_others};
 pub use capacity::{CapacityLearner, Counters, QueuePrecedence};
 pub use cost::Cost;
 pub use demand::{EngineGroupDemand, EngineInGroup, PickerBacklog};
 pub use ledger::{
-    Placement, PrefillEnd, RequestLedger, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
+    Placement, PrefillEndReason, RequestLedger, RequestState, UPDATE_INTERVAL, URGENT_UPDATE_PAUSE,
 };
 pub use load::{EngineCapacity, InFlightLoad, Load};
 pub use policy::Policy;
 pub use request::SelectionRequest;
 pub use select::{Selection, SelectionError, SelectionReason, WaitLimit, select, select_within};
 pub use sent::{
-    ConversationHash, EndpointUsage, FoundContext, PreviousTurn, ResumedContext, SentRequest,
-    SentRequestId, SentRequests, SharedPrefix,
+    ConversationHash, EndpointUsage, FoundConversation, PreviousTurn, ResumedConversation,
+    SentRequest, SentRequestId, SentRequests, SharedPrefix,
 };
 pub use shortlist::{COMPARED_WHOLE_MAX, LONGEST_PREFIXES, draw};
 pub use speed::{DecodeSpeed, PrefillSpeed};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use self::ranking::{CheapestCandidates, RankedCandidate};
 pub use self::wait_limit::WaitLimit;
 use crate::candidate::Candidate;
-use crate::cost::{Cost, CostModel, mean, peer};
+use crate::cost::{Cost, RequestCostModel, mean, peer};
 use crate::jitter::Jitter;
 use crate::policy::Policy;
 use crate::request::SelectionRequest;
@@ -105,7 +105,7 @@ pub fn select_within(
         return Err(SelectionError::Saturated);
     }
 
-    let model = CostModel::new(&policy, request, candidates);
+    let model = RequestCostModel::new(&policy, request, candidates);
     let mut costs = model.costs();
 
     // The preference adds to a peer's wait, and the limit is about true times.
@@ -135,7 +135,12 @@ pub fn select_within(
 }
 
 /// The positions of the `count` cheapest candidates, best first. The jitter orders near-ties.
-fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter) -> Vec<usize> {
+fn cheapest(
+    model: &RequestCostModel<'_>,
+    costs: &[Cost],
+    count: usize,
+    jitter: &Jitter,
+) -> Vec<usize> {
     let near_tie = model.seconds(model.near_tie_tokens());
 
     let mut ranking = CheapestCandidates::new(count, costs.len());
@@ -159,7 +164,7 @@ fn cheapest(model: &CostModel<'_>, costs: &[Cost], count: usize, jitter: &Jitter
 ///   time of one reply.
 /// - Pickers in the live view are unheard only for milliseconds. See [`unheard_seconds`].
 fn draw_first(
-    model: &CostModel<'_>,
+    model: &RequestCostModel<'_>,
     others: f64,
     costs: &[Cost],
     cheapest: usize,
@@ -212,7 +217,7 @@ fn draw_first(
 
 /// How much more than the cheapest an endpoint may cost, if the cheapest may have just got another picker's
 /// prompt. A wider limit takes in more endpoints and gives each a larger share, hence the square root.
-fn unheard_seconds(model: &CostModel<'_>) -> f64 {
+fn unheard_seconds(model: &RequestCostModel<'_>) -> f64 {
     let candidates = model.candidates.iter();
     let unheard = share(
         candidates
@@ -234,7 +239,7 @@ fn move_to_front(ranked: &mut [usize], first: usize) {
     ranked[0] = first;
 }
 
-fn reason(model: &CostModel<'_>, first: usize) -> SelectionReason {
+fn reason(model: &RequestCostModel<'_>, first: usize) -> SelectionReason {
     if model.candidates.len() == 1 {
         return SelectionReason::Only;
     }

@@ -9,7 +9,7 @@ pub(crate) mod work;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::adapters::{AdapterId, AdapterState, Adapters, SentAdapters};
+use crate::adapters::{AdapterAvailability, AdapterId, Adapters, SentAdapters};
 use crate::candidate::{Candidate, PrefixSharing};
 use crate::capacity::QueuePrecedence;
 use crate::load::{InFlightLoad, Load};
@@ -120,7 +120,7 @@ pub struct SentRequestId {
 
 /// What [`SentRequests::resume`] has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ResumedContext {
+pub struct ResumedConversation {
     /// Another request of the conversation is in flight at the endpoint.
     pub is_running: bool,
     /// A paused context of the conversation that has stopped counting there.
@@ -129,7 +129,7 @@ pub struct ResumedContext {
 
 /// What [`SentRequests::find_context`] has found.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct FoundContext {
+pub struct FoundConversation {
     /// Another request of the conversation is in flight at the endpoint.
     pub is_running: bool,
     /// The live tokens of the paused context that the prompt would replace.
@@ -164,7 +164,7 @@ impl SentRequests {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> FoundContext {
+    ) -> FoundConversation {
         self.conversations.find(conversation, prompt_tokens, now)
     }
 
@@ -175,7 +175,7 @@ impl SentRequests {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> ResumedContext {
+    ) -> ResumedConversation {
         self.conversations.resume(conversation, prompt_tokens, now)
     }
 
@@ -303,7 +303,7 @@ impl SentRequests {
         }
     }
 
-    pub fn adapter(&self, adapter: AdapterId, reported: &Adapters) -> AdapterState {
+    pub fn adapter(&self, adapter: AdapterId, reported: &Adapters) -> AdapterAvailability {
         self.adapters.state(adapter, reported)
     }
 

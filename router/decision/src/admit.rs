@@ -29,10 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use router_cost::NewContext;
+use router_cost::ConversationToAdmit;
 use router_discovery::Strategy;
-use router_monitor::{Engines, PoolSnapshot, PromptSize};
-use router_openai::{BodyDecoder, Refused, SteeringFields};
+use router_monitor::{Engines, PoolSnapshot, PromptProfile};
+use router_openai::{BodyDecoder, ModelAndConnectionFields, Refused};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -50,13 +50,13 @@ use crate::{
 };
 
 pub(crate) use queue::FullCacheAction;
-pub(crate) use supply::{EligibleCaches, EngineSupply, FreeCapacity, ModelAvailability};
+pub(crate) use supply::{EligibleCaches, EngineCapacitySource, FreeCapacity, ModelAvailability};
 pub use waiting::QueuedModel;
 pub(crate) use waiting::WaitingCounts;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
-    supply: Arc<dyn EngineSupply>,
+    supply: Arc<dyn EngineCapacitySource>,
     decoder: BodyDecoder,
     queue: Arc<Queue>,
     refuses_connecting_fields: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Admitter {
 }
 
 /// A request that may go on to an engine. Later steps only read it, but the last takes its permit.
-pub(crate) struct Admitted<'a> {
+pub(crate) struct AdmittedRequest<'a> {
     /// Its deadline is extended by the time in the queue.
     pub(crate) route: RouteRequest,
     pub(crate) parsed: ParsedRequest<'a>,
@@ -106,7 +106,7 @@ impl Admitter {
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
-        supply: Arc<dyn EngineSupply>,
+        supply: Arc<dyn EngineCapacitySource>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
@@ -166,7 +166,7 @@ impl Admitter {
         pool: Option<usize>,
         route: RouteRequest,
         parsing: BodyParseDepth,
-    ) -> Result<Admitted<'_>, Refused> {
+    ) -> Result<AdmittedRequest<'_>, Refused> {
         let began = Instant::now();
         self.check_connecting_fields(&route).await?;
 
@@ -190,8 +190,8 @@ impl Admitter {
     /// Reserves room in the caches for a new context, or does as `without_room` says.
     pub(crate) fn reserve_room<'a>(
         &'a self,
-        request: &mut Admitted<'a>,
-        new_context: NewContext,
+        request: &mut AdmittedRequest<'a>,
+        new_context: ConversationToAdmit,
         without_room: FullCacheAction,
     ) -> Result<CacheRoomVerdict, Refused> {
         let earlier_wait = request
@@ -234,9 +234,9 @@ impl Admitter {
     /// Waits until the queue admits a request, and parses it again.
     pub(crate) async fn readmit<'a>(
         &'a self,
-        mut request: Admitted<'a>,
+        mut request: AdmittedRequest<'a>,
         parsing: BodyParseDepth,
-    ) -> Result<Admitted<'a>, Refused> {
+    ) -> Result<AdmittedRequest<'a>, Refused> {
         while request.is_waiting() {
             let awaited_model = request.model().to_owned();
             request = self.wait_and_parse(request, parsing).await?;
@@ -254,9 +254,9 @@ impl Admitter {
 
     async fn wait_and_parse<'a>(
         &'a self,
-        mut request: Admitted<'a>,
+        mut request: AdmittedRequest<'a>,
         parsing: BodyParseDepth,
-    ) -> Result<Admitted<'a>, Refused> {
+    ) -> Result<AdmittedRequest<'a>, Refused> {
         let Some(mut handle) = request.queue_handle.take() else {
             return Ok(request);
         };
@@ -264,7 +264,7 @@ impl Admitter {
         let objective = self.check_objective(&request, &mut handle)?;
 
         // Only a few decoded bodies may exist at a time, so a waiting request keeps none.
-        let Admitted { queued, began, .. } = request;
+        let AdmittedRequest { queued, began, .. } = request;
         let (mut route, requirements) = request.into_unparsed();
 
         let waited = handle.wait(queued, objective).await;
@@ -291,7 +291,7 @@ impl Admitter {
     /// its wait. A request for a model without engines has none, because only a waiting request starts one.
     fn check_objective(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         handle: &mut QueueHandle<'_>,
     ) -> Result<Option<TtftObjective>, Refused> {
         let has_engines = |_: &TtftObjective| self.supply.absence(&request.requirements).is_none();
@@ -320,14 +320,14 @@ impl Admitter {
         route: RouteRequest,
         parsing: BodyParseDepth,
         began: Instant,
-    ) -> Result<Admitted<'_>, Refused> {
+    ) -> Result<AdmittedRequest<'_>, Refused> {
         let snapshot = self.engines.of_pool(pool);
         let mut parsed =
             ParsedRequest::parse(&route, &snapshot.view, &self.decoder, parsing).await?;
         target::choose_target(&*self.supply, pool, &route, &mut parsed);
         let is_short = parsed.bytes / BYTES_PER_TOKEN < self.prefill_tokens_min as usize;
 
-        Ok(Admitted {
+        Ok(AdmittedRequest {
             is_objective_waived: false,
             objective: self
                 .objectives
@@ -351,7 +351,7 @@ impl Admitter {
     }
 
     /// Reads the rest, once the request may go on.
-    async fn complete(&self, request: &mut Admitted<'_>) {
+    async fn complete(&self, request: &mut AdmittedRequest<'_>) {
         if !matches!(request.strategy(), Strategy::LoadOnly) {
             request.hashes = PromptHashes::of(&request.route, &request.parsed);
         }
@@ -365,14 +365,15 @@ impl Admitter {
             && let Some(body) = &route.body
         {
             // The box keeps this rare future from enlarging that of every request.
-            let reading = SteeringFields::read(&self.decoder, &route.headers, body, route.deadline);
+            let reading =
+                ModelAndConnectionFields::read(&self.decoder, &route.headers, body, route.deadline);
             Box::pin(reading).await?.refuse_connecting()?;
         }
         Ok(())
     }
 
     /// `None` if the request bypasses the queue, such as one that has no body or computes nothing.
-    fn enter(&self, request: &Admitted<'_>) -> Result<Option<QueueHandle<'_>>, Refused> {
+    fn enter(&self, request: &AdmittedRequest<'_>) -> Result<Option<QueueHandle<'_>>, Refused> {
         let route = &request.route;
         let is_limited = self.flow_control().enabled || route.key_limit().is_some();
         if !is_limited || route.body.is_none() {
@@ -390,7 +391,7 @@ impl Admitter {
     }
 }
 
-impl Admitted<'_> {
+impl AdmittedRequest<'_> {
     /// The target model; empty where none was read.
     pub(crate) fn model(&self) -> &str {
         &self.requirements.model
@@ -418,12 +419,12 @@ impl Admitted<'_> {
 
     /// What the request asks of an engine that lacks `missing_tokens`. `None` if the engine's model
     /// does not compute it. The prompt is `None` if nothing is generated, as for embeddings.
-    pub(crate) fn work(&self, missing_tokens: u32) -> Option<Option<PromptSize>> {
+    pub(crate) fn work(&self, missing_tokens: u32) -> Option<Option<PromptProfile>> {
         if !self.parsed.is_computed(&self.route.path) {
             return None;
         }
 
-        let prompt = PromptSize {
+        let prompt = PromptProfile {
             tokens: missing_tokens,
             is_streamed: self.parsed.is_streamed(),
             is_multimodal: self.parsed.is_multimodal(),

@@ -24,16 +24,16 @@ mod ranks;
 
 use std::sync::Arc;
 
-use router_cost::{NewContext, Policy, WaitLimit};
+use router_cost::{ConversationToAdmit, Policy, WaitLimit};
 use router_monitor::{Engine, Path};
 use router_openai::{RESERVE, Refused, RefusedKind};
 
-use self::comparison::Comparison;
-use self::prefill::PrefillRules;
-use crate::admit::Admitted;
+use self::comparison::CandidateComparer;
+use self::prefill::DisaggregatedPrefillRules;
+use crate::admit::AdmittedRequest;
 use crate::filter::EligibleEngines;
 use crate::memory::PickerMemory;
-use crate::prefix::Matched;
+use crate::prefix::ScoredPromptWithEngines;
 use crate::{FetchSettings, P2pSource, PickerSettings};
 
 pub(crate) use assignment::{Assignment, ComparedEndpoint};
@@ -45,7 +45,7 @@ pub(crate) struct Chooser {
     /// The number of endpoints in an assignment: the choice and its fallbacks.
     choices: usize,
     fetch: FetchSettings,
-    prefill: PrefillRules,
+    prefill: DisaggregatedPrefillRules,
     /// The engines order their queues by priority.
     passes_priority: bool,
 }
@@ -66,7 +66,7 @@ impl Chooser {
             policy: settings.policy,
             choices: settings.choices,
             fetch: settings.fetch.clone(),
-            prefill: PrefillRules::new(settings),
+            prefill: DisaggregatedPrefillRules::new(settings),
             passes_priority: settings.pass_priority,
         }
     }
@@ -74,9 +74,9 @@ impl Chooser {
     /// `Some` if the request would add a conversation to the caches of this cluster.
     pub(crate) fn new_context(
         &self,
-        request: &Admitted<'_>,
-        matched: &Matched,
-    ) -> Option<NewContext> {
+        request: &AdmittedRequest<'_>,
+        matched: &ScoredPromptWithEngines,
+    ) -> Option<ConversationToAdmit> {
         // The prompt of a client's own KV transfer has been computed, and a reservation computes none.
         let adds_nothing = !request.parsed.is_scored()
             || request.has_kv_transfer
@@ -97,11 +97,11 @@ impl Chooser {
     /// The preferences of llm-d's coordinator are answered as refusals too.
     pub(crate) fn choose(
         &self,
-        request: &Admitted<'_>,
-        matched: &Matched,
+        request: &AdmittedRequest<'_>,
+        matched: &ScoredPromptWithEngines,
     ) -> Result<Choice, Refused> {
         let eligible = &matched.eligible;
-        let comparison = Comparison::new(self, request, matched);
+        let comparison = CandidateComparer::new(self, request, matched);
         let priority = request.shedding_priority();
 
         if request.route.headers.prefers(RESERVE) {
@@ -159,7 +159,11 @@ impl Choice {
 }
 
 /// Tells llm-d's coordinator which endpoint would compute the prompt. It sends the request itself.
-fn reserve(comparison: &Comparison<'_>, eligible: &EligibleEngines, priority: i32) -> Refused {
+fn reserve(
+    comparison: &CandidateComparer<'_>,
+    eligible: &EligibleEngines,
+    priority: i32,
+) -> Refused {
     let engines = if eligible.prefill.is_empty() {
         &eligible.decode
     } else {

@@ -20,19 +20,19 @@ use router_cost::Policy;
 use router_monitor::{Engine, ExpectedTransfer, TransferKind};
 use router_openai::{RefusedKind, truncated};
 
-use self::engine_request::{EngineRequest, EngineRequestRules};
+use self::engine_request::{ForwardingEditRules, ForwardingEdits};
 use self::routes::RouteRecorder;
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::choose::{Assignment, Choice};
 use crate::filter::EligibleEngines;
-use crate::lifecycle::{Committed, PrefillPrompt, observe};
+use crate::lifecycle::{CommittedRequest, PrefillPrompt, observe};
 use crate::memory::PickerMemory;
 use crate::memory::in_flight::InFlightTracker;
-use crate::prefix::{Matched, ScoredPrompt};
+use crate::prefix::{ScoredPrompt, ScoredPromptWithEngines};
 use crate::scorer_client::DecisionReport;
 use crate::{
-    ClusterHop, DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PickerSettings,
-    Prefill, Routed, Scorers, stable_hash,
+    DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PeerForwardingParameters,
+    PickerSettings, Prefill, Routed, Scorers, stable_hash,
 };
 
 pub(crate) use report::RefusedRequestSummary;
@@ -43,7 +43,7 @@ pub(crate) struct Committer {
     in_flight: Arc<InFlightTracker>,
     stats: Arc<DecisionStats>,
     routes: RouteRecorder,
-    engine_request: EngineRequestRules,
+    engine_request: ForwardingEditRules,
     policy: Policy,
     /// The front end sends the request to the prefill engine itself.
     transfers_kv: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Committer {
 
 /// The inputs and the result of a decision, for its log lines and its report.
 struct Decision<'a> {
-    request: &'a Admitted<'a>,
+    request: &'a AdmittedRequest<'a>,
     prompt: &'a ScoredPrompt,
     eligible: &'a EligibleEngines,
     choice: &'a Choice,
@@ -71,7 +71,7 @@ impl Committer {
             in_flight: Arc::clone(&memory.in_flight),
             stats: Arc::clone(stats),
             routes: RouteRecorder::new(settings, scorers, stats),
-            engine_request: EngineRequestRules::new(settings),
+            engine_request: ForwardingEditRules::new(settings),
             policy: settings.policy,
             transfers_kv: settings.transfers_kv,
         }
@@ -79,16 +79,16 @@ impl Committer {
 
     pub(crate) fn commit(
         &self,
-        mut request: Admitted<'_>,
+        mut request: AdmittedRequest<'_>,
         requester: Requester,
-        matched: Matched,
+        matched: ScoredPromptWithEngines,
         mut choice: Choice,
     ) -> Routed {
         let report = self.explain(&request, requester, &matched, &choice);
         self.routes
             .record(&matched.prompt, &request.hashes, &mut choice);
 
-        let Matched { prompt, eligible } = matched;
+        let ScoredPromptWithEngines { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);
         let hop = cluster_hop(&request, &eligible, &choice.decode);
 
@@ -131,7 +131,7 @@ impl Committer {
             .iter()
             .map(|(engine, _)| Arc::clone(engine))
             .collect();
-        let observer = observe(Committed {
+        let observer = observe(CommittedRequest {
             request_id: truncated(&request.route.request_id).to_owned(),
             model: request.model().to_owned(),
             arrived: request.route.arrived,
@@ -190,9 +190,9 @@ impl Committer {
     /// Counts, logs and reports the decision.
     fn explain(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         requester: Requester,
-        matched: &Matched,
+        matched: &ScoredPromptWithEngines,
         choice: &Choice,
     ) -> Arc<DecisionReport> {
         let decision = Decision {
@@ -260,8 +260,8 @@ fn expected_fetch(source: &P2pSource, reader: &Arc<Engine>) -> ExpectedTransfer 
 }
 
 fn transfers(
-    request: &Admitted<'_>,
-    changes: &EngineRequest,
+    request: &AdmittedRequest<'_>,
+    changes: &ForwardingEdits,
     source: Option<P2pSource>,
     prefill: Option<Prefill>,
     prompt: Option<PrefillPrompt>,
@@ -283,10 +283,10 @@ fn transfers(
 }
 
 fn cluster_hop(
-    request: &Admitted<'_>,
+    request: &AdmittedRequest<'_>,
     eligible: &EligibleEngines,
     chosen: &Assignment,
-) -> ClusterHop {
+) -> PeerForwardingParameters {
     // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
     let mut local_fallback = None;
     if chosen.engine().peer().is_some() {
@@ -299,7 +299,7 @@ fn cluster_hop(
             .cloned();
     }
 
-    ClusterHop {
+    PeerForwardingParameters {
         tenant: request.route.tenant(),
         is_limited: request.is_limited(),
         priority: request.parsed.model.priority,

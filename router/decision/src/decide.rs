@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use router_monitor::PickerLoad;
+use router_monitor::PickerSideClusterLoad;
 use router_openai::{Refused, RefusedKind};
 
-use crate::{FatalRequests, KnownClient, OtherPickers, RouteRequest, ScoreError};
+use crate::{
+    EngineCrashingRequestTracker, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError,
+};
 
-pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
+pub use cluster_hop::{LIMITED_HEADER, PeerForwardingParameters};
 pub(crate) use routed::host_of;
 pub use routed::{
     KvTransferPlan, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
@@ -52,18 +54,18 @@ pub trait Decide: Send + Sync + 'static {
     fn refused(&self, _request_id: &str, _client: Option<&KnownClient>, _kind: RefusedKind) {}
 
     /// `None` if there can be no other pickers.
-    fn other_pickers(&self) -> Option<&OtherPickers> {
+    fn other_pickers(&self) -> Option<&OtherPickerQueryClient> {
         None
     }
 
     /// For a front end that makes a request's attempts itself.
-    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
+    fn fatal_requests(&self) -> Option<&Arc<EngineCrashingRequestTracker>> {
         None
     }
 
     /// What the pickers add to the load that a gateway reports for its cluster.
-    fn picker_load(&self) -> PickerLoad {
-        PickerLoad::default()
+    fn picker_load(&self) -> PickerSideClusterLoad {
+        PickerSideClusterLoad::default()
     }
 
     /// [`Scorers::sample_keys`](crate::Scorers::sample_keys), for a gateway's peers.

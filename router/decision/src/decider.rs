@@ -9,24 +9,24 @@ use bytes::Bytes;
 use common_server::telemetry::{SPANS, adopt_parent};
 use futures::future::BoxFuture;
 use proto_api::v1::ModelBacklog;
-use router_monitor::{Engine, Engines, PickerLoad};
+use router_monitor::{Engine, Engines, PickerSideClusterLoad};
 use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, info_span};
 
-use crate::admit::{Admitted, Admitter, CacheRoomVerdict, FullCacheAction};
+use crate::admit::{AdmittedRequest, Admitter, CacheRoomVerdict, FullCacheAction};
 use crate::choose::{Chooser, shared_p2p_port};
 use crate::commit::{Committer, RefusedRequestSummary, Requester};
 use crate::filter::Filter;
-use crate::live::{self, Backlogs, OtherPickers, UpdateTaskInputs};
+use crate::live::{self, Backlogs, LiveViewTaskDependencies, OtherPickerQueryClient};
 use crate::memory::{PickerMemory, Placement, saved_prompts};
-use crate::needs::{AutoscalingInputs, ModelScalingSignal};
-use crate::prefix::{Matched, PrefixMatcher};
+use crate::needs::{ModelScalingSignal, ScalingSignalCalculator};
+use crate::prefix::{PrefixMatcher, ScoredPromptWithEngines};
 use crate::{
-    ContextsAtEngine, Decide, DecisionStats, FatalRequests, KnownClient, PickerSettings,
-    QueuedModel, RouteRequest, Routed, ScoreError, Scorers,
+    Decide, DecisionStats, EngineConversationTotals, EngineCrashingRequestTracker, KnownClient,
+    PickerSettings, QueuedModel, RouteRequest, Routed, ScoreError, Scorers,
 };
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub struct Decider {
     engines: Arc<Engines>,
     scorers: Arc<Scorers>,
     memory: Arc<PickerMemory>,
-    others: Arc<OtherPickers>,
+    others: Arc<OtherPickerQueryClient>,
     backlogs: Backlogs,
     stats: Arc<DecisionStats>,
     settings: PickerSettings,
@@ -93,8 +93,8 @@ impl Decider {
 
     fn reserve_room<'a>(
         &'a self,
-        request: &mut Admitted<'a>,
-        matched: &Matched,
+        request: &mut AdmittedRequest<'a>,
+        matched: &ScoredPromptWithEngines,
         mut without_room: FullCacheAction,
     ) -> Result<CacheRoomVerdict, Refused> {
         if !self.settings.flow_control.by_cache {
@@ -163,7 +163,7 @@ impl Decider {
         let admitter = Arc::new(admitter);
         let backlogs = own_backlogs(&engines, &admitter);
 
-        let parts = UpdateTaskInputs {
+        let parts = LiveViewTaskDependencies {
             engines: &engines,
             in_flight: &memory.in_flight,
             prefixes: &memory.prefixes,
@@ -232,7 +232,7 @@ impl Decider {
     }
 
     #[must_use]
-    pub fn others(&self) -> &OtherPickers {
+    pub fn others(&self) -> &OtherPickerQueryClient {
         &self.others
     }
 
@@ -254,7 +254,7 @@ impl Decider {
     /// What the traffic of all pickers asks of the engines, by pool, model and role.
     #[must_use]
     pub fn needs(&self) -> Vec<ModelScalingSignal> {
-        let needs = AutoscalingInputs {
+        let needs = ScalingSignalCalculator {
             filter: &self.filter,
             backlogs: &self.backlogs,
             expects_prefill: self.settings.transfers_kv || self.settings.always_prefill,
@@ -269,7 +269,7 @@ impl Decider {
     }
 
     /// The cached conversations that would be lost if the engine were removed.
-    pub fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
+    pub fn use_of(&self, engine: &Engine) -> EngineConversationTotals {
         self.filter.use_of(engine)
     }
 
@@ -293,7 +293,7 @@ fn is_peer(engine: &Arc<Engine>) -> bool {
     engine.peer().is_some()
 }
 
-fn only_peers(mut matched: Matched) -> Matched {
+fn only_peers(mut matched: ScoredPromptWithEngines) -> ScoredPromptWithEngines {
     matched.eligible.decode.retain(is_peer);
     matched
 }
@@ -387,15 +387,15 @@ impl Decide for Decider {
         }
     }
 
-    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
+    fn fatal_requests(&self) -> Option<&Arc<EngineCrashingRequestTracker>> {
         Some(&self.memory.fatal)
     }
 
-    fn other_pickers(&self) -> Option<&OtherPickers> {
+    fn other_pickers(&self) -> Option<&OtherPickerQueryClient> {
         Some(&self.others)
     }
 
-    fn picker_load(&self) -> PickerLoad {
+    fn picker_load(&self) -> PickerSideClusterLoad {
         let snapshot = self.engines.current();
         let requests_at = self.in_flight();
         let without_metrics = snapshot
@@ -408,7 +408,7 @@ impl Decide for Decider {
         let mut backlogs = self.backlogs.of_all_pools();
         backlogs.retain(|model, _| !self.filter.absent_models.contains(model));
 
-        PickerLoad {
+        PickerSideClusterLoad {
             limits: self.settings.policy,
             backlogs,
             in_flight: in_flight.collect(),

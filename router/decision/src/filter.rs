@@ -28,15 +28,17 @@ use self::absent_models::AbsentModels;
 use self::capacity::CapacityCounter;
 use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
-use self::p2p_sources::DrainedSources;
+use self::p2p_sources::DrainedP2pSourceFilter;
 use crate::PickerSettings;
-use crate::admit::{Admitted, EligibleCaches, EngineSupply, FreeCapacity, ModelAvailability};
+use crate::admit::{
+    AdmittedRequest, EligibleCaches, EngineCapacitySource, FreeCapacity, ModelAvailability,
+};
 use crate::memory::PickerMemory;
 use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_away, no_endpoint};
 use crate::request::Requirements;
 
-pub use p2p_sources::ContextsAtEngine;
+pub use p2p_sources::EngineConversationTotals;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use rules::keep_best;
 pub(crate) use shortlist::{EligibleEngines, Shortlist};
@@ -46,7 +48,7 @@ pub(crate) struct Filter {
     memory: Arc<PickerMemory>,
     sets: EligibleSets,
     clusters: ClusterFilter,
-    drained_sources: DrainedSources,
+    drained_sources: DrainedP2pSourceFilter,
     policy: Policy,
     always_prefill: bool,
     pub(crate) absent_models: AbsentModels,
@@ -63,7 +65,10 @@ impl Filter {
             memory: Arc::clone(memory),
             sets: EligibleSets::new(Arc::clone(engines)),
             clusters: ClusterFilter::new(settings, Arc::clone(engines)),
-            drained_sources: DrainedSources::new(&settings.fetch, Arc::clone(&memory.in_flight)),
+            drained_sources: DrainedP2pSourceFilter::new(
+                &settings.fetch,
+                Arc::clone(&memory.in_flight),
+            ),
             policy: settings.policy,
             always_prefill: settings.always_prefill,
             absent_models: AbsentModels::new(Arc::clone(engines), settings.model_names.clone()),
@@ -73,7 +78,7 @@ impl Filter {
     /// Refuses a request that no engine and no peer may serve.
     pub(crate) async fn shortlist<'a>(
         &'a self,
-        request: &'a Admitted<'_>,
+        request: &'a AdmittedRequest<'_>,
     ) -> Result<Shortlist<'a>, Refused> {
         let requirements = &request.requirements;
         let mut set = self.sets.get(&request.snapshot, requirements);
@@ -95,7 +100,7 @@ impl Filter {
 
     /// Engines may have woken or loaded the model since their last poll. Scoring keeps at least half of the
     /// time that is left.
-    async fn ask_engines(&self, request: &Admitted<'_>, set: &EligibleSet) {
+    async fn ask_engines(&self, request: &AdmittedRequest<'_>, set: &EligibleSet) {
         let route = &request.route;
         let halfway = Instant::now() + route.deadline.saturating_duration_since(Instant::now()) / 2;
         let time_left = || halfway.saturating_duration_since(Instant::now());
@@ -110,12 +115,12 @@ impl Filter {
         }
     }
 
-    pub(crate) fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
+    pub(crate) fn use_of(&self, engine: &Engine) -> EngineConversationTotals {
         self.drained_sources.use_of(engine)
     }
 }
 
-impl EngineSupply for Filter {
+impl EngineCapacitySource for Filter {
     fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> FreeCapacity {
         let snapshot = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {

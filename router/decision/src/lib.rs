@@ -4,7 +4,6 @@
 //!
 //! ```text
 //!  RouteRequest ─▶ admit ─▶ filter ─▶ prefix ─▶ choose ─▶ commit ─▶ Routed
-//!                      Admitted  Shortlist  Matched   Choice
 //! ```
 //!
 //! | step | decides | to add |
@@ -53,26 +52,26 @@ mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClusterHop, Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER,
-    RANK_HEADERS, Routed, SOURCE_HEADER,
+    Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, PeerForwardingParameters,
+    RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
-pub use filter::ContextsAtEngine;
+pub use filter::EngineConversationTotals;
 pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{
     End, Prefill, RequestEvent, ResponseObserver, RoutingExplanation, can_transfer, needs_prefill,
 };
-pub use live::OtherPickers;
+pub use live::OtherPickerQueryClient;
 pub use memory::body_hash::BodyHash;
-pub use memory::fatal::{AllowedAttempt, FatalRequests};
+pub use memory::fatal::{AllowedAttempt, EngineCrashingRequestTracker};
 pub use needs::{ModelScalingSignal, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
 pub use request::{
-    ClientOrigin, KeyLimit, KnownClient, REGIONS_HEADER, Requirements, RouteRequest, Subset,
-    SubsetEntry, TokenPrompt, allowed, reads_header,
+    ApiKeyRequestLimit, ClientOrigin, KnownClient, REGIONS_HEADER, Requirements, RouteRequest,
+    Subset, SubsetEntry, TokenPrompt, allowed, reads_header,
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{

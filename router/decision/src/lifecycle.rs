@@ -16,7 +16,7 @@ mod summary;
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, ExpectedTransfer, PromptSize};
+use router_monitor::{Attempt, Engine, ExpectedTransfer, PromptProfile};
 use tokio::time::Instant;
 
 use crate::memory::in_flight::InFlightGuard;
@@ -32,7 +32,7 @@ pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 pub use router_openai::End;
 
 /// What a decision hands over when it has committed a request to an engine.
-pub(crate) struct Committed {
+pub(crate) struct CommittedRequest {
     pub(crate) request_id: String,
     /// The target model.
     pub(crate) model: String,
@@ -42,7 +42,7 @@ pub(crate) struct Committed {
     pub(crate) prompt_tokens: u32,
     /// `None` if the engine's model does not compute the request. The prompt is `None` if nothing is
     /// generated.
-    pub(crate) work: Option<Option<PromptSize>>,
+    pub(crate) work: Option<Option<PromptProfile>>,
 
     pub(crate) mode: DecisionMode,
     /// The whole prompt was compared by its tokens.
@@ -75,6 +75,6 @@ pub(crate) struct Committed {
 }
 
 /// Starts to follow a request. The observer holds the request's guards until it is dropped.
-pub(crate) fn observe(committed: Committed) -> Box<dyn ResponseObserver> {
+pub(crate) fn observe(committed: CommittedRequest) -> Box<dyn ResponseObserver> {
     Box::new(driver::Driver::new(committed))
 }

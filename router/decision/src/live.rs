@@ -32,11 +32,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{ExchangeEvent, PickerExchange, ReceivedUpdate};
+use common_live::{PeerPickerEvent, PickerUpdateExchange, ReceivedUpdate};
 use common_server::metrics::Gauge;
 use proto_api::v1::PickerNews;
 use router_cost::{UPDATE_INTERVAL, URGENT_UPDATE_PAUSE};
-use router_monitor::{EngineKeys, Engines, SampleExchange};
+use router_monitor::{Engines, EnginesByHashKey, SampleExchange};
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
@@ -46,7 +46,7 @@ use self::connector_probes::ConnectorProbesTopic;
 use self::multimodal::MultimodalTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
-use crate::memory::fatal::FatalRequests;
+use crate::memory::fatal::EngineCrashingRequestTracker;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::multimodal::MultimodalItemLocations;
 use crate::memory::prefixes::PrefixMemory;
@@ -54,18 +54,18 @@ use crate::updates::{LiveViewTopic, UpdateNotifier, UpdateOrigin};
 use crate::{PickerSettings, Scorers, stable_hash};
 
 pub(crate) use backlogs::Backlogs;
-pub use picker_queries::OtherPickers;
+pub use picker_queries::OtherPickerQueryClient;
 
 /// A picker without others only follows its pool's name, and discards its updates.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);
 
 /// What the task is made of.
-pub(crate) struct UpdateTaskInputs<'a> {
+pub(crate) struct LiveViewTaskDependencies<'a> {
     pub(crate) engines: &'a Arc<Engines>,
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
     pub(crate) prefixes: &'a Arc<PrefixMemory>,
     pub(crate) multimodal: &'a Arc<MultimodalItemLocations>,
-    pub(crate) fatal: &'a Arc<FatalRequests>,
+    pub(crate) fatal: &'a Arc<EngineCrashingRequestTracker>,
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn LiveViewTopic>>,
     pub(crate) backlogs: &'a Backlogs,
@@ -76,12 +76,12 @@ pub(crate) struct UpdateTaskInputs<'a> {
 pub(crate) fn start(
     scorers: &Scorers,
     settings: &PickerSettings,
-    parts: UpdateTaskInputs<'_>,
-) -> Arc<OtherPickers> {
+    parts: LiveViewTaskDependencies<'_>,
+) -> Arc<OtherPickerQueryClient> {
     let member = scorers.member();
     let engines = parts.engines;
-    let keys = || EngineKeys::new(Arc::clone(engines), member.host().to_owned());
-    let others = OtherPickers::new(member.id(), keys(), Arc::clone(parts.notifier));
+    let keys = || EnginesByHashKey::new(Arc::clone(engines), member.host().to_owned());
+    let others = OtherPickerQueryClient::new(member.id(), keys(), Arc::clone(parts.notifier));
 
     let Some(exchange) = member.exchange(group_of(settings.cluster.as_deref(), engines)) else {
         return others;
@@ -111,7 +111,7 @@ pub(crate) fn start(
         topics.push(Box::new(ConnectorProbesTopic::new(Arc::clone(engines))));
     }
 
-    let task = UpdateTask {
+    let task = LiveViewUpdateTask {
         exchange,
         topics,
         others: Arc::clone(&others),
@@ -139,16 +139,16 @@ fn group_of(cluster: Option<&str>, engines: &Engines) -> u64 {
     stable_hash(&(cluster, pools, view.synced))
 }
 
-struct UpdateTask {
-    exchange: PickerExchange,
+struct LiveViewUpdateTask {
+    exchange: PickerUpdateExchange,
     topics: Vec<Box<dyn LiveViewTopic>>,
-    others: Arc<OtherPickers>,
+    others: Arc<OtherPickerQueryClient>,
     engines: Arc<Engines>,
     cluster: Option<String>,
     other_pickers: Gauge,
 }
 
-impl UpdateTask {
+impl LiveViewUpdateTask {
     async fn run(mut self, notifier: Arc<UpdateNotifier>) {
         let mut due_at = Instant::now();
         let mut urgent_not_before = due_at;
@@ -214,16 +214,16 @@ impl UpdateTask {
         });
     }
 
-    fn take(&mut self, received: ExchangeEvent) {
+    fn take(&mut self, received: PeerPickerEvent) {
         match received {
-            ExchangeEvent::Whole(update) => self.read(update, true),
-            ExchangeEvent::Changes(update) => self.read(update, false),
-            ExchangeEvent::Direct(ReceivedUpdate { from, content, .. }) => {
+            PeerPickerEvent::Whole(update) => self.read(update, true),
+            PeerPickerEvent::Changes(update) => self.read(update, false),
+            PeerPickerEvent::Direct(ReceivedUpdate { from, content, .. }) => {
                 if let Some(update) = PickerNews::decoded(content) {
                     self.others.receive(from, update);
                 }
             }
-            ExchangeEvent::Ended(picker) => {
+            PeerPickerEvent::Ended(picker) => {
                 for topic in self.topics.iter_mut().rev() {
                     topic.end_part(picker);
                 }

@@ -63,14 +63,14 @@ impl ModelScalingSignal {
 type Groups = BTreeMap<String, Vec<Arc<Engine>>>;
 
 /// What the needs are computed from.
-pub(crate) struct AutoscalingInputs<'a> {
+pub(crate) struct ScalingSignalCalculator<'a> {
     pub(crate) filter: &'a Filter,
     pub(crate) backlogs: &'a Backlogs,
     /// The settings provide for prefill engines, so that role has a need even without any.
     pub(crate) expects_prefill: bool,
 }
 
-impl AutoscalingInputs<'_> {
+impl ScalingSignalCalculator<'_> {
     pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelScalingSignal> {
         // A picker that has yet to read its pool must not say that no engine is needed.
         if !snapshot.view.synced {

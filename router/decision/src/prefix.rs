@@ -25,10 +25,10 @@ use router_discovery::Strategy;
 use router_monitor::Engines;
 use router_openai::Refused;
 
-use self::compat::OlderScorers;
+use self::compat::OlderScorerFallback;
 use self::names::EngineNames;
 use self::query::Query;
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::filter::{EligibleEngines, Shortlist};
 use crate::memory::PickerMemory;
 use crate::request::BodyParseDepth;
@@ -51,7 +51,7 @@ pub(crate) struct PrefixMatcher {
     memory: Arc<PickerMemory>,
     stats: Arc<DecisionStats>,
     names: EngineNames,
-    older_scorers: OlderScorers,
+    older_scorers: OlderScorerFallback,
 
     /// `epp.cluster`: the scores of other clusters are not this pool's.
     cluster: Option<String>,
@@ -67,7 +67,7 @@ pub(crate) struct PrefixMatcher {
 }
 
 /// A prompt's scores, and the engines that are still eligible once the scores have arrived.
-pub(crate) struct Matched {
+pub(crate) struct ScoredPromptWithEngines {
     pub(crate) prompt: ScoredPrompt,
     pub(crate) eligible: EligibleEngines,
 }
@@ -86,7 +86,7 @@ impl PrefixMatcher {
             memory: Arc::clone(memory),
             stats: Arc::clone(stats),
             names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
-            older_scorers: OlderScorers::default(),
+            older_scorers: OlderScorerFallback::default(),
             cluster: settings.cluster.clone(),
             timeout: settings.scorer_timeout,
             timeout_per_mib: settings.scorer_timeout_per_mib,
@@ -108,9 +108,9 @@ impl PrefixMatcher {
     /// Returns before the request's deadline. Refuses only if the engines have gone meanwhile.
     pub(crate) async fn match_prefix(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         mut shortlist: Shortlist<'_>,
-    ) -> Result<Matched, Refused> {
+    ) -> Result<ScoredPromptWithEngines, Refused> {
         let prompt = self.score(request, &mut shortlist).await;
 
         if request.parsed.is_scored() && self.scorers.own().is_some() {
@@ -119,10 +119,14 @@ impl PrefixMatcher {
         self.check_block_size(&prompt, request.strategy());
 
         let eligible = shortlist.finish(&request.parsed, &request.hashes, prompt.prompt_tokens)?;
-        Ok(Matched { prompt, eligible })
+        Ok(ScoredPromptWithEngines { prompt, eligible })
     }
 
-    async fn score(&self, request: &Admitted<'_>, shortlist: &mut Shortlist<'_>) -> ScoredPrompt {
+    async fn score(
+        &self,
+        request: &AdmittedRequest<'_>,
+        shortlist: &mut Shortlist<'_>,
+    ) -> ScoredPrompt {
         let bytes = request.parsed.bytes;
         if !request.parsed.is_scored() {
             return ScoredPrompt::unscored(DecisionMode::Load, bytes);

@@ -14,9 +14,9 @@ use std::sync::Once;
 use bytes::Bytes;
 use router_discovery::PoolView;
 use router_openai::{
-    ApiPath, BodyDecoder, BodyFields, BodyMember, BodyText, MULTIMODAL_ITEM_BYTES,
-    ModelNameRestorer, Refused, RefusedKind, TransferBodies, is_encoded, is_steering, parse_body,
-    plain_path, text_bytes,
+    ApiPath, BodyDecoder, BodyFields, BodyMemberName, BodyText, MULTIMODAL_ITEM_BYTES,
+    ModelNameRestorer, Refused, RefusedKind, TransferBodyBuilder, is_encoded, is_steering,
+    parse_body, plain_path, text_bytes,
 };
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use self::model::{ResolvedModel, model_rules_matter, resolve};
 
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
-pub use route_request::{ClientOrigin, KeyLimit, KnownClient, RouteRequest, TokenPrompt};
+pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};
 pub(crate) use subset::AddressSet;
 pub use subset::{Subset, SubsetEntry, allowed};
 
@@ -180,7 +180,7 @@ impl<'a> ParsedRequest<'a> {
     }
 
     /// A short member's JSON, without the quotes of a string; `None` where it is missing or empty.
-    pub(crate) fn member(&self, member: BodyMember) -> Option<&str> {
+    pub(crate) fn member(&self, member: BodyMemberName) -> Option<&str> {
         let (text, fields) = self.text()?;
         let json = str::from_utf8(&text[fields.at(member)?]).ok()?;
         let unquoted = json
@@ -206,11 +206,11 @@ impl<'a> ParsedRequest<'a> {
 
     /// The adapter that SGLang's field `lora_path` names.
     pub(crate) fn adapter(&self) -> Option<&str> {
-        self.member(BodyMember::Adapter)
+        self.member(BodyMemberName::Adapter)
     }
 
     pub(crate) fn is_streamed(&self) -> bool {
-        match self.member(BodyMember::Stream) {
+        match self.member(BodyMemberName::Stream) {
             Some(value) => value == "true",
             None => matches!(self.path, ApiPath::OllamaChat | ApiPath::OllamaGenerate),
         }
@@ -265,7 +265,7 @@ impl<'a> ParsedRequest<'a> {
 
     /// A client with its own `kv_transfer_params` is a router itself.
     pub(crate) fn has_transfer_params(&self) -> bool {
-        self.member(BodyMember::TransferParams).is_some()
+        self.member(BodyMemberName::TransferParams).is_some()
     }
 
     /// Whether the client's `kv_transfer_params` name blocks of a prefill engine.
@@ -278,7 +278,7 @@ impl<'a> ParsedRequest<'a> {
         let Some((text, fields)) = self.text() else {
             return false;
         };
-        let Some(range) = fields.at(BodyMember::TransferParams) else {
+        let Some(range) = fields.at(BodyMemberName::TransferParams) else {
             return false;
         };
 
@@ -299,7 +299,7 @@ impl<'a> ParsedRequest<'a> {
 
         let path = self.path;
         let suits_vllm = move |body: &[u8]| {
-            TransferBodies::read(body, path).is_some_and(|bodies| bodies.suit_vllm())
+            TransferBodyBuilder::read(body, path).is_some_and(|bodies| bodies.suit_vllm())
         };
         parse_body(text, suits_vllm).await
     }
@@ -307,10 +307,14 @@ impl<'a> ParsedRequest<'a> {
     /// Where the body has the prompt's messages, text or token ids.
     pub(crate) fn prompt_range(&self) -> Option<Range<usize>> {
         let members: &[_] = match self.path {
-            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[BodyMember::Messages],
-            ApiPath::Completion | ApiPath::OllamaGenerate => &[BodyMember::Prompt],
-            ApiPath::Responses => &[BodyMember::Input],
-            ApiPath::Generate => &[BodyMember::TokenIds, BodyMember::Text, BodyMember::Prompt],
+            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[BodyMemberName::Messages],
+            ApiPath::Completion | ApiPath::OllamaGenerate => &[BodyMemberName::Prompt],
+            ApiPath::Responses => &[BodyMemberName::Input],
+            ApiPath::Generate => &[
+                BodyMemberName::TokenIds,
+                BodyMemberName::Text,
+                BodyMemberName::Prompt,
+            ],
             ApiPath::Vertex | ApiPath::Named | ApiPath::Unknown => &[],
         };
 
@@ -325,8 +329,8 @@ impl<'a> ParsedRequest<'a> {
 
         let mut body = b"{".to_vec();
         for (name, member) in [
-            ("cache_salt", BodyMember::Salt),
-            ("lora_path", BodyMember::Adapter),
+            ("cache_salt", BodyMemberName::Salt),
+            ("lora_path", BodyMemberName::Adapter),
         ] {
             if let Some(range) = fields.at(member) {
                 body.extend([b"\"", name.as_bytes(), b"\":", &text[range], b","].concat());
@@ -334,7 +338,7 @@ impl<'a> ParsedRequest<'a> {
         }
 
         body.extend(br#""prompt":"#);
-        if let Some(system) = self.member(BodyMember::System)
+        if let Some(system) = self.member(BodyMemberName::System)
             && let Some(rest) = prompt.strip_prefix(b"\"")
         {
             // SGLang joins the system text and the prompt in this way.
@@ -394,9 +398,9 @@ fn keep_named_model(model: &mut ResolvedModel, named: Option<&str>) {
 impl<'a> ParsedBody<'a> {
     /// The API to which engines pass this body of SageMaker's `/invocations`.
     fn invoked_path(&self) -> ApiPath {
-        if self.fields.at(BodyMember::Messages).is_some() {
+        if self.fields.at(BodyMemberName::Messages).is_some() {
             ApiPath::Chat
-        } else if self.fields.at(BodyMember::Prompt).is_some() {
+        } else if self.fields.at(BodyMemberName::Prompt).is_some() {
             ApiPath::Completion
         } else {
             ApiPath::Named

@@ -38,10 +38,10 @@ use tokio_util::task::TaskTracker;
 use crate::{FallbackReason, PickerSettings, ScorerStats};
 
 use call::Call;
-use hedging::{Hedging, LatencyByPromptSize};
+use hedging::{HedgeRateLimiter, LatencyByPromptSize};
 use node::ScorerNode;
 use pool::ScorerPool;
-use recorder::QueuedRecord;
+use recorder::QueuedRouteRecord;
 use reporter::UnsentReports;
 
 const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub struct Scorers {
     /// The scorer of this process, if that is the one to ask.
     own: Option<Arc<ScorerNode>>,
     shared: Arc<ScorerClient>,
-    queue: mpsc::Sender<QueuedRecord>,
+    queue: mpsc::Sender<QueuedRouteRecord>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -63,7 +63,7 @@ pub struct Scorers {
 struct ScorerClient {
     pool: ScorerPool,
     member: Arc<LiveViewMember>,
-    hedging: Hedging,
+    hedging: HedgeRateLimiter,
     latency: LatencyByPromptSize,
     in_flight: Semaphore,
     in_flight_max: usize,
@@ -113,7 +113,7 @@ impl Scorers {
         let shared = Arc::new(ScorerClient {
             pool,
             member: Arc::new(member),
-            hedging: Hedging::new(settings.hedge_share),
+            hedging: HedgeRateLimiter::new(settings.hedge_share),
             latency: LatencyByPromptSize::default(),
             in_flight: Semaphore::new(settings.serve.streams_max),
             in_flight_max: settings.serve.streams_max,
@@ -179,7 +179,7 @@ impl Scorers {
 
     /// Queues a route for one scorer to record. Never waits.
     pub fn record(&self, request: v1::RecordRouteRequest) {
-        let waiting = QueuedRecord {
+        let waiting = QueuedRouteRecord {
             request,
             since: Instant::now(),
         };

@@ -15,7 +15,7 @@ use common_engine::{EngineApiKey, EngineKind, EngineScheme, is_server_name};
 use common_server::config::{
     HumanDuration, ListenAddress, ValidationErrors, host_port, human_duration,
 };
-use common_server::tls::ClientTls;
+use common_server::tls::ClientTlsPaths;
 use ipnet::IpNet;
 use router_cost::Policy;
 use router_discovery::{EndpointError, NamedEndpoint, PeerSettings, PoolGroup, Rewrites};
@@ -157,7 +157,7 @@ pub struct PickerSettings {
     pub model_names: BTreeMap<String, String>,
     /// TLS towards scorers.
     #[serde(skip)]
-    pub scorer_tls: ClientTls,
+    pub scorer_tls: ClientTlsPaths,
     /// The bearer token for scorers.
     #[serde(skip)]
     pub scorer_token_file: Option<PathBuf>,
@@ -253,7 +253,7 @@ impl Default for PickerSettings {
             scrape: MonitorSettings::default(),
             serve: ExtProcSettings::default(),
             model_names: BTreeMap::new(),
-            scorer_tls: ClientTls::default(),
+            scorer_tls: ClientTlsPaths::default(),
             scorer_token_file: None,
             name: String::new(),
         }

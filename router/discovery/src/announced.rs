@@ -18,7 +18,7 @@ use crate::PoolControl;
 
 /// A publisher of events that is connected to this process.
 #[derive(Debug)]
-pub struct Announcement {
+pub struct ConnectedEventPublisher {
     /// The publisher's name, which is the subject of a refusal.
     pub publisher: String,
     /// The address that the publisher gives for requests. It has not been checked.
@@ -65,7 +65,7 @@ impl AnnouncedEngines {
     /// Returns the refusals that are new since the previous update.
     pub async fn update(
         &mut self,
-        announcements: &[Announcement],
+        announcements: &[ConnectedEventPublisher],
         silent_hosts: &[IpAddr],
     ) -> Vec<RefusedAnnouncement> {
         let now = Instant::now();
@@ -129,7 +129,7 @@ impl AnnouncedEngines {
 
 /// The publisher's address for requests, if its announcement can be trusted.
 fn verified_address(
-    announcement: &Announcement,
+    announcement: &ConnectedEventPublisher,
     trusted: &[IpNet],
 ) -> Result<SocketAddr, RefusedAnnouncement> {
     let Ok(address) = announcement.address.parse::<SocketAddr>() else {
@@ -177,9 +177,9 @@ fn may_announce(host: IpAddr, engine_ip: IpAddr, trusted: &[IpNet]) -> bool {
 mod tests {
     use super::*;
 
-    fn publisher(address: &str, named_by: &[Option<&str>]) -> Announcement {
+    fn publisher(address: &str, named_by: &[Option<&str>]) -> ConnectedEventPublisher {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        Announcement {
+        ConnectedEventPublisher {
             publisher: format!("c/{address}#0"),
             address: address.to_owned(),
             named_by: named_by.iter().map(|by| by.map(ip)).collect(),

@@ -22,7 +22,7 @@ mod several_pools;
 mod source;
 mod view;
 
-pub use announced::{AnnouncedEngines, Announcement, RefusedAnnouncement};
+pub use announced::{AnnouncedEngines, ConnectedEventPublisher, RefusedAnnouncement};
 pub use control::{
     DrainObservation, DrainTarget, DrainedEnginePresence, ENDPOINTS_MAX, EndpointLists, ListError,
     ListedBy, ListedEndpoint, PoolControl, PoolControlError, UnknownCandidatePolicy,
@@ -42,6 +42,6 @@ pub use rewrites::Rewrites;
 pub use several_pools::follow_several;
 pub use source::{Discovery, SourceError, SourceStatus};
 pub use view::{
-    Criticality, EstimatedRouting, ModelRule, PoolView, PreciseRoutingPolicy, Strategy,
-    TargetModel, UniqueEndpointKey,
+    Criticality, DeclaredBlockHashing, EstimatedRoutingParameters, ModelRoutingRule, PoolView,
+    Strategy, TargetModel, UniqueEndpointKey,
 };

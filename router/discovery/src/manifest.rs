@@ -32,6 +32,6 @@ pub(crate) use groups::{add_workers, selector_of_sets};
 pub(crate) use name::ResourceName;
 pub use picker_config::{PickerConfig, PickerConfigError};
 pub use pool::PoolGroup;
-pub(crate) use pool::{InferencePool, PoolChoice};
-pub(crate) use resolve::{PoolRules, ResolvedPool, endpoints_of, resolve, rules_of};
+pub(crate) use pool::{InferencePool, PoolNameFilter};
+pub(crate) use resolve::{PoolRoutingRules, ResolvedPool, endpoints_of, resolve, rules_of};
 pub(crate) use resource::{Kind, ParsedDocument, Resource, Spec, is_about_routing, read_object};

@@ -101,7 +101,7 @@ impl<'de> Visitor<'de> for TargetsVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Criticality, Discovery, ModelRule, PoolControl, SystemResolver};
+    use crate::{Criticality, Discovery, ModelRoutingRule, PoolControl, SystemResolver};
 
     #[test]
     fn rewrites_without_weights_or_with_patterns_are_invalid() {
@@ -128,7 +128,7 @@ mod tests {
 
     #[tokio::test]
     async fn rewrites_setting_overrides_each_pools_manifests_until_it_is_removed() {
-        let rule = ModelRule {
+        let rule = ModelRoutingRule {
             criticality: Criticality::Critical,
             targets: Vec::new(),
         };

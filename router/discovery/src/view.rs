@@ -41,7 +41,7 @@ pub struct PoolView {
     pub unready: Vec<Arc<PoolEndpoint>>,
     pub strategy: Strategy,
     /// The pool's InferenceModels, InferenceModelRewrites and `epp.rewrites`, by model name.
-    pub models: BTreeMap<String, ModelRule>,
+    pub models: BTreeMap<String, ModelRoutingRule>,
     /// `models` comes from `epp.rewrites` alone, and so says nothing about the pool's other models.
     pub has_only_configured_rules: bool,
     /// The targets of every name that is not in `models`. Empty: as named.
@@ -161,15 +161,15 @@ pub enum Strategy {
     #[default]
     LoadOnly,
     /// Precise: by the engines' events.
-    Tracking(PreciseRoutingPolicy),
+    Tracking(DeclaredBlockHashing),
     /// Estimated: by where requests went before.
-    Estimated(EstimatedRouting),
+    Estimated(EstimatedRoutingParameters),
 }
 
 /// What an InferenceTrafficPolicy says of precise routing. The picker only
 /// compares it with what the scorer answers; hashing is the scorer's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PreciseRoutingPolicy {
+pub struct DeclaredBlockHashing {
     /// `blockSize`: tokens per block.
     pub block_size: Option<u32>,
     /// `hashSeed`: the engines' `PYTHONHASHSEED`.
@@ -180,14 +180,14 @@ pub struct PreciseRoutingPolicy {
 
 /// Estimated routing. Defaults are those of the Gateway API Inference Extension.
 #[derive(Debug, Clone, PartialEq)]
-pub struct EstimatedRouting {
+pub struct EstimatedRoutingParameters {
     /// Prefix routing needs a matching ratio above this, 0 to 1.
     pub threshold: f64,
     /// Text keys remembered per endpoint.
     pub capacity: u32,
 }
 
-impl Default for EstimatedRouting {
+impl Default for EstimatedRoutingParameters {
     fn default() -> Self {
         Self {
             threshold: 0.5,
@@ -198,7 +198,7 @@ impl Default for EstimatedRouting {
 
 /// What an InferenceModel or an InferenceModelRewrite says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ModelRule {
+pub struct ModelRoutingRule {
     pub criticality: Criticality,
     /// The models that requests are rewritten to, by weight. Empty: as named.
     pub targets: Vec<TargetModel>,

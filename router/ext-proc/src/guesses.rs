@@ -15,7 +15,7 @@ use router_openai::Usage;
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Dropping it means that Envoy has closed the stream before the response's end.
-pub(crate) struct EnvoyObserver {
+pub(crate) struct EnvoyResponseObserver {
     observer: Box<dyn ResponseObserver>,
     /// The first choice and its fallbacks, until Envoy says which endpoint serves the request.
     endpoints: Vec<Arc<Engine>>,
@@ -32,7 +32,7 @@ enum ResponseStage {
     Finished,
 }
 
-impl EnvoyObserver {
+impl EnvoyResponseObserver {
     pub(crate) fn new(observer: Box<dyn ResponseObserver>, endpoints: Vec<Arc<Engine>>) -> Self {
         Self {
             observer,
@@ -126,7 +126,7 @@ impl EnvoyObserver {
     }
 }
 
-impl Drop for EnvoyObserver {
+impl Drop for EnvoyResponseObserver {
     fn drop(&mut self) {
         let end = match self.progress {
             ResponseStage::Finished => return,
@@ -193,7 +193,7 @@ mod tests {
                 has_never_seen_response: !shows_responses,
             };
 
-            let mut observer = EnvoyObserver::new(Box::new(recorder), Vec::new());
+            let mut observer = EnvoyResponseObserver::new(Box::new(recorder), Vec::new());
             if let Some((status, served)) = response {
                 observer.responded(status, served);
             }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use common_server::http2::Http2Settings;
 use common_server::listener::{Listener, ListenerSettings};
-use common_server::tls::{Certificates, TlsError};
+use common_server::tls::{ReloadingServerCertificate, TlsError};
 use futures::future::{BoxFuture, try_join_all};
 use router_decision::Decide;
 use tokio::net::TcpListener;
@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 
 use health::Health;
-use limits::SharedServerState;
+use limits::SharedStreamResources;
 use service::ExtProcService;
 
 pub use router_decision::ExtProcSettings as Settings;
@@ -104,13 +104,18 @@ pub fn serve(
         let mut ports = Vec::new();
         for (listener, decide) in pools {
             let certificates =
-                Certificates::load(&tls, &["h2"], settings.cert_reload_interval).await?;
+                ReloadingServerCertificate::load(&tls, &["h2"], settings.cert_reload_interval)
+                    .await?;
             let incoming = Listener::new(listener, connections, closing.clone())
                 .with_certificates(certificates)
                 .grpc(settings.drain_timeout + CLOSE_GRACE);
 
-            let context =
-                SharedServerState::new(decide, settings.clone(), Arc::clone(&stats), stop.clone());
+            let context = SharedStreamResources::new(
+                decide,
+                settings.clone(),
+                Arc::clone(&stats),
+                stop.clone(),
+            );
             let router = ext_proc_router(Arc::new(context), &settings, &health);
             let closed = closing.clone().cancelled_owned();
             ports.push(router.serve_with_incoming_shutdown(incoming, closed));
@@ -164,7 +169,7 @@ async fn drain(
 }
 
 fn ext_proc_router(
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     settings: &Settings,
     health: &Health,
 ) -> Router {

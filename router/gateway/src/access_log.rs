@@ -11,8 +11,8 @@ use router_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::admit::api_keys::{KeyOwner, KeyStats, UsedKey};
-use crate::early_head::EarlyHead;
+use crate::admit::api_keys::{AdmittedKeyHandle, KeyOwner, KeyStats};
+use crate::early_head::EarlyResponseHeadSlot;
 use crate::request::REQUEST_ID;
 
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub(crate) struct AccessLine {
     request_id: HeaderValue,
     client: SocketAddr,
     pub(crate) owner: Option<Arc<KeyOwner>>,
-    pub(crate) key: Option<UsedKey>,
+    pub(crate) key: Option<AdmittedKeyHandle>,
     method: Method,
     path: String,
     began: Instant,
@@ -80,7 +80,7 @@ pub(crate) struct AccessLine {
     /// `None` if the client left before the response.
     status: Option<StatusCode>,
     time_to_head: Option<Duration>,
-    pub(crate) early_head: EarlyHead,
+    pub(crate) early_head: EarlyResponseHeadSlot,
     pub(crate) bytes: u64,
     pub(crate) end: End,
     /// Another router's query about this cluster. It is logged and counted only if it fails.
@@ -98,7 +98,7 @@ impl AccessLine {
         method: &Method,
         path: &str,
         request_id: &HeaderValue,
-        early_head: EarlyHead,
+        early_head: EarlyResponseHeadSlot,
         stats: &Arc<GatewayStats>,
     ) -> Self {
         stats.open.inc();
@@ -140,7 +140,7 @@ impl AccessLine {
     }
 
     pub(crate) fn is_key_revoked(&self) -> bool {
-        self.key.as_ref().is_some_and(UsedKey::is_revoked)
+        self.key.as_ref().is_some_and(AdmittedKeyHandle::is_revoked)
     }
 
     pub(crate) fn used(&self, usage: Option<Usage>) {

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 /// What a request's attempts have for the client before they are over. It needs no waker, because
 /// its reader is the task that polls the attempts.
 #[derive(Clone, Default)]
-pub(crate) struct EarlyHead(Arc<Mutex<OfferedHead>>);
+pub(crate) struct EarlyResponseHeadSlot(Arc<Mutex<EarlyResponseHead>>);
 
 #[derive(Default)]
-struct OfferedHead {
+struct EarlyResponseHead {
     headers: Option<HeaderMap>,
     /// The engine of the last head.
     engine: Option<SocketAddr>,
@@ -25,7 +25,7 @@ struct OfferedHead {
     sent_at: Option<Instant>,
 }
 
-impl EarlyHead {
+impl EarlyResponseHeadSlot {
     /// Offers the head of an event stream with status 200. The client gets only one head.
     pub(crate) fn offer(&self, engine: SocketAddr, headers: HeaderMap) {
         let mut offer = self.0.lock();

@@ -21,17 +21,17 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::access_log::{AccessLine, GatewayStats};
-use crate::admit::api_keys::{Keys, UsedKey, hash_of_sent_keys};
-use crate::admit::body::{BodyMemory, discard};
+use crate::admit::api_keys::{AdmittedKeyHandle, Keys, hash_of_sent_keys};
+use crate::admit::body::{BodyMemoryBudget, discard};
 use crate::admit::circles::{ForwardingLoopGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
-use crate::admit::permits::PermitLimit;
-use crate::early_head::EarlyHead;
+use crate::admit::permits::ResizableSemaphore;
+use crate::early_head::EarlyResponseHeadSlot;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::KeySamplePermits;
 use crate::own_answers::{self, refusal};
-use crate::reach::{EnginesReached, REACHED_HEADER, forbid_retry};
+use crate::reach::{REACHED_HEADER, ReachedEngineTally, forbid_retry};
 use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{ProxiedBody, ResponseBody};
 use crate::respond::browsers::{CorsPolicyCache, relocate};
@@ -40,8 +40,8 @@ use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_mo
 use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
-use crate::subset::search::{ObjectLocation, SearchQueue};
-use crate::subset::stored::StoredObjects;
+use crate::subset::search::{ObjectLocation, ObjectSearchQueue};
+use crate::subset::stored::StoredObjectLocations;
 
 /// Answers clients of the engines of one pool.
 pub struct Gateway {
@@ -49,24 +49,24 @@ pub struct Gateway {
     pub(crate) engines: Arc<Engines>,
     pub(crate) upstreams: Upstreams,
     pub(crate) keys: Arc<Keys>,
-    pub(crate) bodies: BodyMemory,
+    pub(crate) bodies: BodyMemoryBudget,
     /// For the requests of keys that may use only some models.
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: CorsPolicyCache,
     circles: ForwardingLoopGuard,
-    pub(crate) requests: PermitLimit,
+    pub(crate) requests: ResizableSemaphore,
     pub(crate) samples: KeySamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) stats: Arc<GatewayStats>,
-    pub(crate) stored: Arc<StoredObjects>,
-    pub(crate) searches: SearchQueue,
+    pub(crate) stored: Arc<StoredObjectLocations>,
+    pub(crate) searches: ObjectSearchQueue,
     /// Connections that no longer speak HTTP.
     pub(crate) upgraded: TaskTracker,
     /// As they were at the start. `requests` and `bodies` have the current limits.
     pub(crate) settings: GatewaySettings,
 }
 
-enum Responder {
+enum OwnOrEngineResponse {
     Own(Response<Bytes>),
     Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
 }
@@ -79,7 +79,7 @@ struct ClientRequest<'a> {
     route: &'a Route,
     /// The protocol to which the client wants to switch.
     upgrade_to: Option<HeaderValue>,
-    early_head: EarlyHead,
+    early_head: EarlyResponseHeadSlot,
     key_hash: u64,
 }
 
@@ -94,18 +94,18 @@ impl Gateway {
         settings: GatewaySettings,
     ) -> Self {
         Self {
-            stored: StoredObjects::shared_with(decide.other_pickers()),
+            stored: StoredObjectLocations::shared_with(decide.other_pickers()),
             decide,
             engines,
             upstreams: Upstreams::default(),
             keys,
-            bodies: BodyMemory::new(settings.body_bytes_max, settings.buffered_bytes_max),
-            requests: PermitLimit::new(settings.requests_max),
+            bodies: BodyMemoryBudget::new(settings.body_bytes_max, settings.buffered_bytes_max),
+            requests: ResizableSemaphore::new(settings.requests_max),
             circles: ForwardingLoopGuard::default(),
             samples: KeySamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
-            searches: SearchQueue::default(),
+            searches: ObjectSearchQueue::default(),
             decoder: BodyDecoder::default(),
             origins: CorsPolicyCache::default(),
             upgraded: TaskTracker::new(),
@@ -133,7 +133,7 @@ impl Gateway {
     ) -> impl Future<Output = Response<ResponseBody>> {
         let comment_interval = self.settings.keep_alive_interval;
         let client_counts_attempts = request.headers().contains_key(REACHED_HEADER);
-        let early_head = EarlyHead::default();
+        let early_head = EarlyResponseHeadSlot::default();
 
         // hyper reserves a future's size for as long as the connection lasts. The memory of a boxed
         // future is free while the answer streams.
@@ -150,11 +150,11 @@ impl Gateway {
         self: Arc<Self>,
         client: SocketAddr,
         request: Request<Incoming>,
-        early_head: EarlyHead,
+        early_head: EarlyResponseHeadSlot,
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
         let is_from_gateway = is_from_peer || request.headers().contains_key(VIA_HEADER);
-        let mut reach = EnginesReached::default();
+        let mut reach = ReachedEngineTally::default();
         let mut response = self
             .answer_anyone(client, request, early_head, &mut reach)
             .await;
@@ -178,8 +178,8 @@ impl Gateway {
         &self,
         client: SocketAddr,
         mut request: Request<Incoming>,
-        early_head: EarlyHead,
-        reach: &mut EnginesReached,
+        early_head: EarlyResponseHeadSlot,
+        reach: &mut ReachedEngineTally,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
@@ -221,7 +221,7 @@ impl Gateway {
         };
 
         let (mut response, ending) = match responder {
-            Ok(Responder::Engine(mut answer, routed, permit)) => {
+            Ok(OwnOrEngineResponse::Engine(mut answer, routed, permit)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
@@ -238,7 +238,7 @@ impl Gateway {
                 let settings = &self.settings;
                 return ProxiedBody::response(answer, *routed, id_tap, line, permit, settings);
             }
-            Ok(Responder::Own(response)) => (response, End::Complete),
+            Ok(OwnOrEngineResponse::Own(response)) => (response, End::Complete),
             Err(refused) => {
                 let mut response = refusal(&refused, path.path());
                 if line.early_head.is_sent() {
@@ -268,7 +268,7 @@ impl Gateway {
         head: &mut Parts,
         path: &str,
         route: Option<&Route>,
-        early_head: EarlyHead,
+        early_head: EarlyResponseHeadSlot,
     ) -> AccessLine {
         let id = request_id(&mut head.headers);
         let mut line = AccessLine::new(client, &head.method, path, id, early_head, &self.stats);
@@ -288,10 +288,10 @@ impl Gateway {
         mut request: ClientRequest<'_>,
         client: SocketAddr,
         line: &mut AccessLine,
-        reach: &mut EnginesReached,
-    ) -> Result<Responder, Refused> {
+        reach: &mut ReachedEngineTally,
+    ) -> Result<OwnOrEngineResponse, Refused> {
         if *request.route == Route::Health {
-            return Ok(Responder::Own(self.health()));
+            return Ok(OwnOrEngineResponse::Own(self.health()));
         }
 
         // Browsers send CORS preflight requests without a key.
@@ -308,15 +308,15 @@ impl Gateway {
         self.check_open(&request, client, attributes)?;
 
         let serving = pin!(self.serve_admitted(request, attributes, reach));
-        UsedKey::while_valid(line.key.as_ref(), serving).await?
+        AdmittedKeyHandle::while_valid(line.key.as_ref(), serving).await?
     }
 
     async fn serve_admitted(
         &self,
         request: ClientRequest<'_>,
         key: Option<&KeyAttributes>,
-        reach: &mut EnginesReached,
-    ) -> Result<Responder, Refused> {
+        reach: &mut ReachedEngineTally,
+    ) -> Result<OwnOrEngineResponse, Refused> {
         let ClientRequest {
             mut head,
             body,
@@ -334,7 +334,7 @@ impl Gateway {
             let _permit = self.request_permit()?;
             let body = self.bodies.read(body).await?;
             let answer = self.administer(&head, path, route, &body.bytes, allowed);
-            return Box::pin(answer).await.map(Responder::Own);
+            return Box::pin(answer).await.map(OwnOrEngineResponse::Own);
         }
 
         let mut clusters = allowed_clusters(&head.headers, key);
@@ -343,11 +343,11 @@ impl Gateway {
 
         if matches!(route, Route::Models | Route::Model(_)) {
             let answer = self.models(route, &head.headers, allowed, &clusters);
-            return answer.await.map(Responder::Own);
+            return answer.await.map(OwnOrEngineResponse::Own);
         }
         if route.describes_cluster() {
             let answer = self.describe_cluster(route, path.query().unwrap_or_default(), key);
-            return Box::pin(answer).await.map(Responder::Own);
+            return Box::pin(answer).await.map(OwnOrEngineResponse::Own);
         }
 
         let via = self.circles.admit(&head.headers, &self.engines)?;
@@ -398,7 +398,11 @@ impl Gateway {
         if let Some(allowed) = allowed {
             warn_of_unchecked_models(&answer, allowed);
         }
-        Ok(Responder::Engine(answer, Box::new(routed), permit))
+        Ok(OwnOrEngineResponse::Engine(
+            answer,
+            Box::new(routed),
+            permit,
+        ))
     }
 
     /// A body that has killed engines takes no place in a queue, and leaves no route.

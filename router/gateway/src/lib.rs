@@ -26,7 +26,7 @@ mod subset;
 mod wakes;
 
 pub use access_log::GatewayStats;
-pub use admit::api_keys::{KeyStats, Keys, KeysError};
+pub use admit::api_keys::{KeyFileError, KeyStats, Keys};
 pub use gateway::Gateway;
 pub use key_metrics::register_key_metrics;
 pub use server::{PROTOCOLS, serve, serve_connections};

@@ -19,7 +19,7 @@ use router_monitor::AllowedClusters;
 use router_openai::Headers;
 use tokio::time::Instant;
 
-use crate::early_head::EarlyHead;
+use crate::early_head::EarlyResponseHeadSlot;
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -41,7 +41,7 @@ pub(crate) struct EngineRequest {
     pub(crate) may_list_models: bool,
     /// Set if it has waited for its model to start, before its decision.
     pub(crate) awaited_model_since: Option<Instant>,
-    pub(crate) early_head: EarlyHead,
+    pub(crate) early_head: EarlyResponseHeadSlot,
 }
 
 /// What a decision changes in a request.
@@ -69,7 +69,7 @@ impl EngineRequest {
         head: Parts,
         path: &PathAndQuery,
         body: Bytes,
-        early_head: EarlyHead,
+        early_head: EarlyResponseHeadSlot,
     ) -> Self {
         let mut headers = head.headers;
         clean_request_headers(&mut headers);
@@ -204,7 +204,8 @@ mod tests {
         };
         let (head, ()) = Request::new(()).into_parts();
         let path = PathAndQuery::from_static("/");
-        let request = EngineRequest::new(head, &path, Bytes::new(), EarlyHead::default());
+        let request =
+            EngineRequest::new(head, &path, Bytes::new(), EarlyResponseHeadSlot::default());
 
         let built = request.build(&changes, true, true);
         assert_eq!(
@@ -228,7 +229,8 @@ mod tests {
         };
         let (head, ()) = Request::new(()).into_parts();
         let path = PathAndQuery::from_static("/");
-        let request = EngineRequest::new(head, &path, Bytes::new(), EarlyHead::default());
+        let request =
+            EngineRequest::new(head, &path, Bytes::new(), EarlyResponseHeadSlot::default());
 
         for (is_first, names_rank, from) in [(true, true, 0), (true, false, 2), (false, false, 3)] {
             let built = request.build(&changes, is_first, names_rank);

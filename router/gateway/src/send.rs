@@ -26,14 +26,14 @@ use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::reach::{EnginesReached, forbids_retry};
+use crate::reach::{ReachedEngineTally, forbids_retry};
 use crate::request::{EngineRequest, RequestEdits};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
 use peers::origin_of;
 use retry_policy::{
-    AttemptPath, AttemptPlan, AttemptReport, AttemptVerdict, Destination, Failure, PathSide,
-    REACHED_MAX, Refusal, Reply, RequestFacts, RetryAction, RetryPolicy,
+    AttemptHealthVerdict, AttemptPath, AttemptPlan, AttemptReport, Destination, Failure, PathSide,
+    REACHED_MAX, Refusal, ReplySummary, RequestRetryConstraints, RetryAction, RetryPolicy,
 };
 use suspects::SuspectedFailures;
 use upstream::EngineAnswer;
@@ -56,7 +56,7 @@ struct FinishedAttempt {
 }
 
 /// Sends one request.
-struct Sender<'a> {
+struct RetryingRequestSender<'a> {
     gateway: &'a Gateway,
     request: &'a EngineRequest,
     /// The engines that may serve the request. Empty if all may.
@@ -93,7 +93,7 @@ impl Gateway {
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
-        reach: &mut EnginesReached,
+        reach: &mut ReachedEngineTally,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
         let arrived = route.arrived;
@@ -132,7 +132,7 @@ impl Gateway {
         request: &EngineRequest,
         subset: &[EngineId],
         mut routed: Routed,
-        reach: &mut EnginesReached,
+        reach: &mut ReachedEngineTally,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         if request.early_head.is_sent() {
             routed.observer.on(RequestEvent::StreamOpened);
@@ -148,7 +148,7 @@ impl Gateway {
         // The decision knows the subset only by addresses, which engines may share.
         routed.endpoints.retain(|engine| allows(subset, engine));
 
-        let mut sender = Sender::new(self, request, subset, routed, reach.engines);
+        let mut sender = RetryingRequestSender::new(self, request, subset, routed, reach.engines);
         let result = sender.run().await;
         reach.engines += sender.retry_policy.reached_from_here();
         reach.may_have_harmed |= sender.is_retry_forbidden || sender.retry_policy.may_have_harmed();
@@ -186,7 +186,7 @@ impl Gateway {
     }
 }
 
-impl<'a> Sender<'a> {
+impl<'a> RetryingRequestSender<'a> {
     fn new(
         gateway: &'a Gateway,
         request: &'a EngineRequest,
@@ -199,7 +199,7 @@ impl<'a> Sender<'a> {
             set_headers: take(&mut routed.set_headers),
             remove_headers: take(&mut routed.remove_headers),
         };
-        let facts = RequestFacts {
+        let facts = RequestRetryConstraints {
             names_model: !routed.model.is_empty(),
             names_rank: changes.header(RANK_HEADER).is_some(),
             is_single_use: routed.is_single_use,
@@ -358,7 +358,7 @@ impl<'a> Sender<'a> {
         if path.kv_source.is_none() && self.suspects.has_path_to(engine) && !has_worked() {
             self.suspects.excuse_transfers_to(engine);
         }
-        if step.verdict != AttemptVerdict::Open {
+        if step.verdict != AttemptHealthVerdict::Open {
             let at_engine = self.routed.observer.take_attempt();
             self.suspects
                 .note(step.verdict, path, engine, attempt.or(at_engine));
@@ -424,9 +424,9 @@ impl<'a> Sender<'a> {
     }
 
     /// Describes what came from `engine` in the terms of the rules.
-    fn result_of(&self, engine: &Engine, answered: &Answered) -> Result<Reply, Failure> {
+    fn result_of(&self, engine: &Engine, answered: &Answered) -> Result<ReplySummary, Failure> {
         match answered {
-            Ok(answer) => Ok(Reply {
+            Ok(answer) => Ok(ReplySummary {
                 status: answer.status,
                 is_busy: engine.is_busy_by(answer.status, &self.routed.model),
                 had_gateway_key: match engine.peer() {

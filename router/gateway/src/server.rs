@@ -79,7 +79,7 @@ pub async fn serve_connections<Accepted, Connection>(
     // Requests that are still open during the drain need their searches too.
     let _searches = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&gateway).run_searches()));
 
-    let server = Arc::new(Server {
+    let server = Arc::new(ConnectionServer {
         gateway,
         stop: CancellationToken::new(),
     });
@@ -132,13 +132,13 @@ fn http_builder(requests_max: usize) -> auto::Builder<TokioExecutor> {
 }
 
 /// What all connections share.
-struct Server {
+struct ConnectionServer {
     gateway: Arc<Gateway>,
     /// Closes each connection after its current requests.
     stop: CancellationToken,
 }
 
-impl Server {
+impl ConnectionServer {
     async fn serve_connection(
         self: Arc<Self>,
         client: SocketAddr,

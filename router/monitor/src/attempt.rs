@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::Engine;
-use crate::health::{AwaitedFirstToken, Health, Outcome, PromptSize};
+use crate::health::{AwaitedFirstToken, Health, Outcome, PromptProfile};
 
 /// Dropping it is [`Outcome::Unknown`], except after [`abandon_on_drop`](Self::abandon_on_drop).
 pub struct Attempt {
     engine: Arc<Engine>,
-    pub(crate) prompt: Option<PromptSize>,
+    pub(crate) prompt: Option<PromptProfile>,
     sent_at: Instant,
     /// Set while the wait counts towards a stall of the engine.
     waiting: Option<AwaitedFirstToken>,
@@ -48,7 +48,7 @@ impl Engine {
     }
 
     /// Notes a request that the engine's model computes. `prompt` is `None` if nothing is generated.
-    pub fn attempt(self: &Arc<Self>, prompt: Option<PromptSize>) -> Attempt {
+    pub fn attempt(self: &Arc<Self>, prompt: Option<PromptProfile>) -> Attempt {
         if let Some(peer) = self.peer() {
             peer.requests.fetch_add(1, Relaxed);
         }
@@ -166,11 +166,11 @@ impl Attempt {
     /// For a request that has had the time for its prompt.
     pub(crate) fn start_timing(&mut self) {
         if self.waiting.is_none()
-            && let Some(PromptSize { is_streamed, .. }) = self.prompt
+            && let Some(PromptProfile { is_streamed, .. }) = self.prompt
         {
-            let prompt = PromptSize {
+            let prompt = PromptProfile {
                 is_streamed,
-                ..PromptSize::default()
+                ..PromptProfile::default()
             };
             self.waiting = Some(
                 self.engine

@@ -11,6 +11,6 @@ mod peer;
 pub use allowed::AllowedClusters;
 pub(crate) use circles::GatewayLoopEvidence;
 pub use circles::{GATEWAYS_HEADER, GatewayChain, GatewayLoopError};
-pub use load::{ClusterLoad, LoadNotes, MeanLoad};
-pub use own_load::PickerLoad;
+pub use load::{ClusterLoad, ExtraLoadSignals, MeanLoad};
+pub use own_load::PickerSideClusterLoad;
 pub use peer::Peer;

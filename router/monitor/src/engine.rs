@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
-    CacheSize, EngineClient, EngineDescription, EngineIdentity, EngineKind, EngineRevision,
+    CacheSize, EngineClient, EngineDescription, EngineKind, EngineReportedConfig, EngineRevision,
     KvConnector, ModelList, WeightsRevision,
 };
 use parking_lot::Mutex;
@@ -29,12 +29,14 @@ use self::alternation::SharedAddressDetector;
 pub use self::drain::DrainTimes;
 use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
-pub use self::responses::PollingGuard;
+pub use self::responses::KeepPollingGuard;
 use self::weights::ReportedWeights;
 use crate::engines::SharedPoolState;
 use crate::health::{CauseExplanation, Health, ReportedActivity};
-use crate::poll::{EarlyPoll, P2pPorts, ScrapeSharingState};
-use crate::{AdapterRecord, Cause, EngineLoad, EngineState, HealthTier, Peer, ScrapeFault};
+use crate::poll::{EarlyPollTrigger, P2pPortReachability, ScrapeSharingState};
+use crate::{
+    AdapterCommandRecord, Cause, EngineMetricsSample, EngineState, HealthTier, Peer, ScrapeFault,
+};
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -54,12 +56,12 @@ pub struct Engine {
     pub(crate) peer: Option<Box<Peer>>,
     pub(crate) shared: Arc<SharedPoolState>,
     pub(crate) models: ArcSwapOption<ModelList>,
-    pub(crate) process: Mutex<ProcessInfo>,
+    pub(crate) process: Mutex<ObservedEngineProcess>,
     /// Metrics that could not be read, in a row.
     pub(crate) scrape_failures: AtomicU32,
     /// A response has brought data since the last verdict.
     pub(crate) has_worked: AtomicBool,
-    pub(crate) p2p_ports: P2pPorts,
+    pub(crate) p2p_ports: P2pPortReachability,
     pub(crate) is_removed: AtomicBool,
     /// The endpoint is no peer, and its health check has shown that it is another gateway.
     pub(crate) is_gateway: AtomicBool,
@@ -69,18 +71,18 @@ pub struct Engine {
     pub(crate) check_generation: Notify,
     /// Wakes the task that gives the engine its adapters.
     pub(crate) restarts: Notify,
-    pub(crate) early_check: EarlyPoll,
-    pub(crate) early_scrape: EarlyPoll,
+    pub(crate) early_check: EarlyPollTrigger,
+    pub(crate) early_scrape: EarlyPollTrigger,
     pub(crate) sharing: Mutex<ScrapeSharingState>,
     /// Each request in flight has a clone.
-    polling: PollingGuard,
+    polling: KeepPollingGuard,
     is_drained: AtomicBool,
     /// When the engine last left another state than `up`.
     recovered_at: Mutex<Option<Instant>>,
     died_at: Mutex<Option<Instant>>,
     drain: Mutex<Option<DrainTimes>>,
     named_prefill: Mutex<UnusedPrefillDetector>,
-    load: ArcSwapOption<EngineLoad>,
+    load: ArcSwapOption<EngineMetricsSample>,
     weights: ArcSwap<WeightsRevision>,
     has_known_weights: AtomicBool,
     /// The observations, and the cause that the last verdict found in them.
@@ -95,9 +97,9 @@ pub struct Engine {
 
 /// What checks have learnt about the process at an engine's address.
 #[derive(Debug, Default)]
-pub(crate) struct ProcessInfo {
+pub(crate) struct ObservedEngineProcess {
     /// `None` before the first check has ended.
-    pub(crate) identity: Option<EngineIdentity>,
+    pub(crate) identity: Option<EngineReportedConfig>,
     /// False while `identity` only stands in for an answer.
     pub(crate) has_told_identity: bool,
     /// `None` if the next check has to query the identity.
@@ -121,7 +123,7 @@ pub(crate) struct ProcessInfo {
     /// The engine has answered `GET /v1/models` with 401.
     pub(crate) wants_key: bool,
     /// The kept adapters that an operator has unloaded from this engine, while others have them.
-    pub(crate) unloaded_adapters: Vec<Arc<AdapterRecord>>,
+    pub(crate) unloaded_adapters: Vec<Arc<AdapterCommandRecord>>,
     /// A kept adapter that the engine has failed to load, with the reason.
     pub(crate) adapter_failure: Option<String>,
 }
@@ -157,20 +159,20 @@ impl Engine {
             process: Mutex::default(),
             scrape_failures: AtomicU32::new(0),
             has_worked: AtomicBool::new(false),
-            polling: PollingGuard::default(),
+            polling: KeepPollingGuard::default(),
             is_drained: AtomicBool::new(false),
             recovered_at: Mutex::default(),
             died_at: Mutex::default(),
             drain: Mutex::default(),
             named_prefill: Mutex::default(),
-            p2p_ports: P2pPorts::default(),
+            p2p_ports: P2pPortReachability::default(),
             is_gateway: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
             check_now: Notify::new(),
             check_generation: Notify::new(),
             restarts: Notify::new(),
-            early_check: EarlyPoll::default(),
-            early_scrape: EarlyPoll::default(),
+            early_check: EarlyPollTrigger::default(),
+            early_scrape: EarlyPollTrigger::default(),
             sharing: Mutex::default(),
             load: ArcSwapOption::empty(),
             health: Mutex::new((Health::default(), Some(Cause::NotAsked))),
@@ -361,14 +363,14 @@ impl Engine {
     }
 
     /// `None` if the engine has never reported its load, or the sample is stale.
-    pub fn load(&self) -> Option<Arc<EngineLoad>> {
+    pub fn load(&self) -> Option<Arc<EngineMetricsSample>> {
         let stale_after = self.shared.settings.stale_after;
         self.last_load()
             .filter(|load| load.sampled_at.elapsed() <= stale_after)
     }
 
     /// The last sample, however old.
-    pub fn last_load(&self) -> Option<Arc<EngineLoad>> {
+    pub fn last_load(&self) -> Option<Arc<EngineMetricsSample>> {
         self.load.load_full()
     }
 
@@ -378,7 +380,7 @@ impl Engine {
     }
 
     /// Takes a sample of the engine's metrics. `is_own`: the engine has answered this picker.
-    pub(crate) fn take_sample(&self, sample: EngineLoad, is_own: bool) {
+    pub(crate) fn take_sample(&self, sample: EngineMetricsSample, is_own: bool) {
         let before = self.last_load();
         let before = before.as_deref();
         let was_refused = self.process.lock().was_refused;
@@ -408,7 +410,7 @@ impl Engine {
         self.observe(|health, now| health.sampled(has_worked, is_own, now));
     }
 
-    fn note_cache(&self, sample: &EngineLoad) {
+    fn note_cache(&self, sample: &EngineMetricsSample) {
         let mut process = self.process.lock();
         let before = (process.has_hybrid_cache, process.cache_size);
         process.has_hybrid_cache |= sample.shows_hybrid_cache;

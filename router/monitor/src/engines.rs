@@ -22,8 +22,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(crate) use self::administration::administer_one;
-pub use self::administration::{Administered, AdministeredEngines, EngineOutcome, NoSuchEngine};
-pub use self::keys::EngineKeys;
+pub use self::administration::{
+    AdminCallResults, AdminCallTargets, EngineAdminCallResult, NoSuchEngine,
+};
+pub use self::keys::EnginesByHashKey;
 pub use self::pool_snapshot::PoolSnapshot;
 pub(crate) use self::shared::SharedPoolState;
 use crate::metrics::SCRAPE_ERROR_KINDS;

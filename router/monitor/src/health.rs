@@ -35,17 +35,17 @@ use tokio::time::Instant;
 
 use self::contact::Reachability;
 pub(crate) use self::contact::SILENT_AFTER;
-use self::failures::Failures;
-pub(crate) use self::generation::GenerationCheck;
-use self::generation::GenerationChecks;
+use self::failures::RequestFailureTracker;
+use self::generation::TestGenerationHistory;
+pub(crate) use self::generation::TestGenerationStatus;
 pub(crate) use self::give_up::GIVEN_UP_AFTER;
 use self::prefill_rate::PrefillRate;
-use self::progress::Progress;
+use self::progress::EngineProgressTracker;
 pub(crate) use self::progress::{ABANDONED_AFTER, AwaitedFirstToken, ReportedActivity};
-pub use self::request::{Outcome, PromptSize};
+pub use self::request::{Outcome, PromptProfile};
 pub(crate) use self::stall::{DEGRADED_AFTER, MULTIMODAL_TIME};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
-use crate::probes::HalfOpenProbe;
+use crate::probes::HalfOpenProbeSchedule;
 
 #[derive(Debug, Default)]
 pub(crate) struct Health {
@@ -59,10 +59,10 @@ pub(crate) struct Health {
     pub(crate) tls_failure: Option<TlsFailure>,
 
     pub(crate) contact: Reachability,
-    pub(crate) failures: Failures,
-    pub(crate) progress: Progress,
+    pub(crate) failures: RequestFailureTracker,
+    pub(crate) progress: EngineProgressTracker,
     pub(crate) prefill_rate: PrefillRate,
-    generation: GenerationChecks,
+    generation: TestGenerationHistory,
 
     /// When the newest request was sent whose KV cache SGLang has transferred.
     pub(crate) newest_transferred: Option<Instant>,
@@ -72,12 +72,12 @@ pub(crate) struct Health {
     has_been_up: bool,
     is_stalled: bool,
     /// Set while the engine is failing or stalled.
-    next_probe: Option<HalfOpenProbe>,
+    next_probe: Option<HalfOpenProbeSchedule>,
 }
 
 /// How requests have fared at all engines of the pool together.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct PoolRequestOutcomes {
+pub(crate) struct PoolHealthBaseline {
     /// Requests that were served.
     pub(crate) served: u64,
     /// Requests have lately failed at engines that work.
@@ -91,7 +91,7 @@ impl Health {
     /// Why the engine is not up, if it is not, and which requests it should get.
     pub(crate) fn judge(
         &mut self,
-        pool: &PoolRequestOutcomes,
+        pool: &PoolHealthBaseline,
         now: Instant,
     ) -> (Option<Cause>, HealthTier) {
         self.progress.advance(now);
@@ -242,7 +242,7 @@ impl Health {
 
     /// The tier of a failing or stalled engine, which is open only when a probe is due.
     fn half_open_tier(&mut self, now: Instant) -> HealthTier {
-        let first_probe = HalfOpenProbe::first(self.probe_backoff(), now);
+        let first_probe = HalfOpenProbeSchedule::first(self.probe_backoff(), now);
         let probe = self.next_probe.get_or_insert(first_probe);
 
         // A request that still waits at the engine is a probe already.

@@ -30,7 +30,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An operator's last command for an adapter at the engines of one base model.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AdapterRecord {
+pub struct AdapterCommandRecord {
     /// Milliseconds since the Unix epoch, and above that of the record that it replaces. Records are ordered by
     /// this field first.
     pub version: u64,
@@ -51,7 +51,7 @@ pub(crate) struct KeptAdapters {
 }
 
 struct KeptAdapter {
-    record: Arc<AdapterRecord>,
+    record: Arc<AdapterCommandRecord>,
     is_confirmed: bool,
     /// The number of its last change.
     change: u64,
@@ -59,7 +59,7 @@ struct KeptAdapter {
 
 impl Engines {
     /// The records that have changed since `cursor`, which begins at 0 and is advanced.
-    pub fn adapter_records(&self, cursor: &mut u64) -> Vec<Arc<AdapterRecord>> {
+    pub fn adapter_records(&self, cursor: &mut u64) -> Vec<Arc<AdapterCommandRecord>> {
         self.shared
             .kept_adapters
             .borrow()
@@ -67,7 +67,7 @@ impl Engines {
     }
 
     /// Takes another picker's record.
-    pub fn take_adapter_record(&self, record: AdapterRecord) {
+    pub fn take_adapter_record(&self, record: AdapterCommandRecord) {
         if record.version > unix_time_ms() + CLOCK_SKEW_MS_MAX {
             return;
         }
@@ -100,7 +100,7 @@ impl Engines {
 
 impl KeptAdapters {
     /// Records a command at this picker.
-    fn write(&mut self, mut record: AdapterRecord) {
+    fn write(&mut self, mut record: AdapterCommandRecord) {
         let replaced = self.entries.get(&record.key());
         let next_version = replaced.map_or(0, |kept| kept.record.version.saturating_add(1));
 
@@ -109,7 +109,7 @@ impl KeptAdapters {
     }
 
     /// Returns whether the record is newer than the known one, or confirms it.
-    fn merge(&mut self, record: AdapterRecord, is_confirmed: bool) -> bool {
+    fn merge(&mut self, record: AdapterCommandRecord, is_confirmed: bool) -> bool {
         let key = record.key();
         let is_known =
             |kept: &KeptAdapter| (&*kept.record, kept.is_confirmed) >= (&record, is_confirmed);
@@ -145,7 +145,7 @@ impl KeptAdapters {
         &self,
         cursor: &mut u64,
         is_wanted: impl Fn(&KeptAdapter) -> bool,
-    ) -> Vec<Arc<AdapterRecord>> {
+    ) -> Vec<Arc<AdapterCommandRecord>> {
         let since = std::mem::replace(cursor, self.changes);
         if since == self.changes {
             return Vec::new();
@@ -158,13 +158,13 @@ impl KeptAdapters {
             .collect()
     }
 
-    fn is_current(&self, record: &AdapterRecord) -> bool {
+    fn is_current(&self, record: &AdapterCommandRecord) -> bool {
         let kept = self.entries.get(&record.key());
         kept.is_some_and(|kept| *kept.record == *record)
     }
 }
 
-impl AdapterRecord {
+impl AdapterCommandRecord {
     fn key(&self) -> (String, String) {
         (self.name.clone(), self.base_model.clone())
     }
@@ -192,12 +192,12 @@ fn unix_time_ms() -> u64 {
 mod tests {
     use super::*;
 
-    fn record(version: u64, name: &str, path: Option<&str>) -> AdapterRecord {
-        AdapterRecord {
+    fn record(version: u64, name: &str, path: Option<&str>) -> AdapterCommandRecord {
+        AdapterCommandRecord {
             version,
             name: name.to_owned(),
             path: path.map(str::to_owned),
-            ..AdapterRecord::default()
+            ..AdapterCommandRecord::default()
         }
     }
 

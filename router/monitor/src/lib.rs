@@ -38,17 +38,17 @@ mod tests;
 
 pub use attempt::Attempt;
 pub use clusters::{
-    AllowedClusters, ClusterLoad, GATEWAYS_HEADER, GatewayChain, GatewayLoopError, LoadNotes,
-    MeanLoad, Peer, PickerLoad,
+    AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain,
+    GatewayLoopError, MeanLoad, Peer, PickerSideClusterLoad,
 };
-pub use engine::{DrainTimes, Engine, EngineId, PollingGuard};
+pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard};
 pub use engines::{
-    Administered, AdministeredEngines, EngineKeys, EngineOutcome, Engines, NoSuchEngine,
-    PoolSnapshot, ScrapeStats,
+    AdminCallResults, AdminCallTargets, EngineAdminCallResult, Engines, EnginesByHashKey,
+    NoSuchEngine, PoolSnapshot, ScrapeStats,
 };
-pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptSize};
-pub use kept_adapters::AdapterRecord;
-pub use metrics::{EngineLoad, LocalCacheTotals, ScrapeFault, ServedTotals};
-pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
-pub use poll::{KnownRequests, SampleExchange, SleepCounts};
+pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptProfile};
+pub use kept_adapters::AdapterCommandRecord;
+pub use metrics::{EngineMetricsSample, LocalCacheTotals, ScrapeFault, ServedTotals};
+pub use paths::{ExpectedTransfer, Path, PathFault, PendingPrefillDecodeAttempts, TransferKind};
+pub use poll::{AsleepAwakeEngineCounts, InFlightLoadSource, SampleExchange};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

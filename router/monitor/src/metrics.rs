@@ -28,7 +28,7 @@ const KV_USAGE_TTL: Duration = Duration::from_secs(60);
 
 /// One sample of an engine's metrics. Another field needs another `SampleExchange::FORMAT`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct EngineLoad {
+pub struct EngineMetricsSample {
     /// Requests of all data-parallel ranks together, and the mean of their caches' usage.
     pub load: Load,
     /// The data-parallel ranks behind the engine's address, in order, each with its own load.
@@ -64,7 +64,7 @@ pub struct EngineLoad {
     pub(crate) learner: CapacityLearner,
 }
 
-impl EngineLoad {
+impl EngineMetricsSample {
     /// A sample of this moment that has nothing but the load.
     #[must_use]
     pub fn of(load: Load) -> Self {

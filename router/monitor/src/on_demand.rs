@@ -41,13 +41,13 @@ const REFUSERS_MAX: usize = 3;
 const REFUSER_TTL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct OnDemandAdapters {
-    unlisted: Cache<String, Arc<Mutex<UnlistedName>>>,
-    served: Cache<String, Arc<ServedName>>,
+    unlisted: Cache<String, Arc<Mutex<UnlistedModelLookups>>>,
+    served: Cache<String, Arc<OnDemandServedAdapter>>,
 }
 
 /// A name that requests have had, and no engine's list.
 #[derive(Default)]
-struct UnlistedName {
+struct UnlistedModelLookups {
     listed_at: Option<Instant>,
     /// No engine had the name when the requests up to this moment arrived.
     absent_at: Option<Instant>,
@@ -56,7 +56,7 @@ struct UnlistedName {
 }
 
 /// A name that an engine has served without having listed it.
-struct ServedName {
+struct OnDemandServedAdapter {
     engine: Weak<Engine>,
     base_model: String,
     role: Option<String>,
@@ -148,7 +148,7 @@ impl Engine {
             return;
         }
 
-        let served = ServedName {
+        let served = OnDemandServedAdapter {
             engine: Arc::downgrade(self),
             base_model,
             role: self.endpoint.role().map(str::to_owned),
@@ -192,7 +192,7 @@ impl Engine {
     }
 }
 
-impl UnlistedName {
+impl UnlistedModelLookups {
     /// Whether an engine that has served a request of this arrival must have loaded the adapter for it.
     fn proves_loading(&self, base_model: &str, arrived: Instant) -> bool {
         let is_recent = |(refuser, refused_at): &(String, Instant)| {
@@ -203,7 +203,7 @@ impl UnlistedName {
     }
 }
 
-impl ServedName {
+impl OnDemandServedAdapter {
     fn is_adapter(&self, name: &str) -> bool {
         if self.was_listed_as_adapter.load(Relaxed) {
             return true;

@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::connector_probes::ConnectorProbes;
-use self::evidence::{BlamedPart, PathEvidence};
+use self::evidence::{BlamedPathPart, PathEvidence};
 pub use self::evidence::{PathFault, TransferKind};
 pub use self::expected_transfer::ExpectedTransfer;
-pub use self::pair_wait::PairWait;
+pub use self::pair_wait::PendingPrefillDecodeAttempts;
 use crate::{Engine, EngineId, Engines, Outcome};
 
 #[derive(Debug, Clone, Copy)]
@@ -107,14 +107,14 @@ impl<'a> Path<'a> {
         }
     }
 
-    fn part(self) -> BlamedPart<EngineId> {
+    fn part(self) -> BlamedPathPart<EngineId> {
         match self {
-            Self::Transfer { kind, from, to } => BlamedPart::Pair {
+            Self::Transfer { kind, from, to } => BlamedPathPart::Pair {
                 kind,
                 from: from.id,
                 to: to.id,
             },
-            Self::PeerModel { peer, model } => BlamedPart::PeerModel {
+            Self::PeerModel { peer, model } => BlamedPathPart::PeerModel {
                 peer: peer.endpoint.name.clone(),
                 model: model.to_owned(),
             },

@@ -37,15 +37,15 @@ use hashbrown::HashMap;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::p2p_ports::P2pPorts;
-pub use self::pace::KnownRequests;
+pub(crate) use self::p2p_ports::P2pPortReachability;
+pub use self::pace::InFlightLoadSource;
 pub(crate) use self::pace::ScrapePace;
 pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
 pub use self::sharing::SampleExchange;
 pub(crate) use self::sharing::ScrapeSharingState;
-pub use self::waking::SleepCounts;
-pub(crate) use self::waking::{EarlyPoll, WakeRounds};
+pub use self::waking::AsleepAwakeEngineCounts;
+pub(crate) use self::waking::{EarlyPollTrigger, WakePollRoundCounters};
 use crate::health::Health;
 use crate::{Engine, Engines};
 

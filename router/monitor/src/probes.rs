@@ -4,13 +4,13 @@ use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct HalfOpenProbe {
+pub(crate) struct HalfOpenProbeSchedule {
     /// Counts from 1.
     number: u32,
     due_at: Instant,
 }
 
-impl HalfOpenProbe {
+impl HalfOpenProbeSchedule {
     pub(crate) fn first(backoff: Backoff, now: Instant) -> Self {
         Self {
             number: 1,

@@ -8,12 +8,12 @@
 //! |---|---|---|
 //! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request`, `headers` |
 //! | decompress the body | [`BodyDecoder`] | `encoding` |
-//! | check what the client tells an engine | [`SteeringFields`] | `request` |
+//! | check what the client tells an engine | [`ModelAndConnectionFields`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
 //! | refuse the request | [`Refused`], [`RefusalResponse`] | `refusal` |
-//! | rewrite the body for a KV transfer | [`TransferBodies`] | `transfer_bodies` |
+//! | rewrite the body for a KV transfer | [`TransferBodyBuilder`] | `transfer_bodies` |
 //! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`PrefillDecodeMerger`] | `response` |
-//! | follow the response | [`ResponseTap`], [`GenerationProgress`], [`ModelNameRestorer`] | `response` |
+//! | follow the response | [`ResponseTap`], [`ChunkProgressSignal`], [`ModelNameRestorer`] | `response` |
 //! | judge its end | [`End`] | `response` |
 
 mod encoding;
@@ -27,16 +27,16 @@ mod transfer_bodies;
 pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
 pub use headers::{CLIENT_HEADER, Headers};
 pub use refusal::{RESERVE, RefusalResponse, Refused, RefusedKind};
-pub use request::body::{BodyError, BodyFields, BodyMember, MessagePosition};
+pub use request::body::{BodyError, BodyFields, BodyMemberName, ChatMessageSpan};
 pub use request::multimodal::{
-    MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, text_bytes, with_hashed_multimodal_data,
+    MULTIMODAL_ITEM_BYTES, MultimodalItemWithUuid, text_bytes, with_hashed_multimodal_data,
 };
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{
-    CLAIM_HEADERS, SteeringFields, control_headers, is_steering, steering_in,
+    CLAIM_HEADERS, ModelAndConnectionFields, control_headers, is_steering, steering_in,
 };
 pub use response::end::{End, ResponseFault};
-pub use response::first_events::{GenerationProgress, is_abort_without_output};
+pub use response::first_events::{ChunkProgressSignal, is_abort_without_output};
 pub use response::halves::{
     PREFILL_BYTES_MAX, PrefillDecodeMerger, PrefillResponseFields, TooLongToJoin,
 };
@@ -46,5 +46,5 @@ pub use response::tap::ResponseTap;
 pub use response::usage::Usage;
 pub use text::{truncated, truncated_to};
 pub use transfer_bodies::{
-    SglangBootstrapAddress, TransferBodies, TransferId, sglang_refusal_of_path,
+    SglangBootstrapAddress, TransferBodyBuilder, TransferId, sglang_refusal_of_path,
 };

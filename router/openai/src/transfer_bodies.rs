@@ -41,7 +41,7 @@ const VERTEX_OPTIONS: &str = "parameters";
 
 /// A request's body, by its top-level members. They keep their bytes unless they are replaced. The
 /// bodies that are made of it have no content encoding.
-pub struct TransferBodies {
+pub struct TransferBodyBuilder {
     members: BTreeMap<String, Box<RawValue>>,
     path: ApiPath,
 }
@@ -71,7 +71,7 @@ pub struct SglangBootstrapAddress {
     pub rank: Option<u32>,
 }
 
-impl TransferBodies {
+impl TransferBodyBuilder {
     /// `None` if the body is not a JSON object.
     pub fn read(body: &[u8], path: ApiPath) -> Option<Self> {
         let members = serde_json::from_slice(body).ok()?;
@@ -351,8 +351,8 @@ fn unstreamed(mut changes: Value) -> Value {
 mod tests {
     use super::*;
 
-    fn bodies(path: &str, body: &str) -> TransferBodies {
-        TransferBodies::read(body.as_bytes(), ApiPath::of(path)).expect(body)
+    fn bodies(path: &str, body: &str) -> TransferBodyBuilder {
+        TransferBodyBuilder::read(body.as_bytes(), ApiPath::of(path)).expect(body)
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::failed_calls::{CANCELLED, CallKind, FailedCalls, note_counted};
+use common_server::failed_calls::{CANCELLED, CallKind, FailedCallCounters, note_counted};
 use proto_api::Failure;
 use router_decision::Decide;
 use router_openai::RefusedKind;
@@ -17,7 +17,7 @@ const PATHS: [&str; 4] = [
 ];
 
 impl PickHandler {
-    pub fn count_failures_of(&self, calls: &FailedCalls) {
+    pub fn count_failures_of(&self, calls: &FailedCallCounters) {
         for path in PATHS {
             let decider = Arc::clone(&self.decider);
             calls.register(path, CallKind::Pick, move |status, _| {

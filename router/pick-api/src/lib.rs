@@ -27,9 +27,9 @@ use router_discovery::{PoolControl, UnknownCandidatePolicy};
 use tokio::sync::Semaphore;
 
 use crate::candidates::{CandidateResolver, ResolvedCandidates};
-use crate::prompt::Prompt;
+use crate::prompt::ValidatedPickRequest;
 pub use crate::service::PickService;
-use crate::tickets::Tickets;
+use crate::tickets::TicketRegistry;
 
 /// The choice and its fallbacks. One request reaches at most three engines.
 pub const PICK_CHOICES: usize = 3;
@@ -48,7 +48,7 @@ pub struct PickRights {
 pub struct PickHandler {
     decider: Arc<Decider>,
     named: CandidateResolver,
-    tickets: Arc<Tickets>,
+    tickets: Arc<TicketRegistry>,
     takes_candidates: bool,
     /// Picks that may wait for room in the caches. The remaining calls are for the turns that need none.
     hold_permits: Semaphore,
@@ -59,7 +59,7 @@ impl PickHandler {
     pub fn new(decider: Arc<Decider>, pool: PoolControl) -> Self {
         let others = decider.others();
         let limit = decider.settings().serve.streams_max;
-        let tickets = Arc::new(Tickets::new(limit, others.own_tag()));
+        let tickets = Arc::new(TicketRegistry::new(limit, others.own_tag()));
 
         let own_tickets = Arc::downgrade(&tickets);
         others.answer_tickets(move |report, is_trusted| {
@@ -102,7 +102,7 @@ impl PickHandler {
             }
 
             let candidates = std::mem::take(&mut request.candidates);
-            let prompt = Prompt::read(request, rights.writes).await?;
+            let prompt = ValidatedPickRequest::read(request, rights.writes).await?;
             let resolved = self.resolve(candidates, rights).await?;
 
             let permit = self.hold_permits.try_acquire();

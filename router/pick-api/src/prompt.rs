@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
-use proto_api::{Failure, MisplacedInput, json_in_utf8, limits, v1};
+use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
     KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
 };
@@ -27,7 +27,7 @@ const TTL_MAX: Duration = Duration::from_secs(60 * 60);
 
 const COMPLETIONS: &str = "/v1/completions";
 
-pub(crate) struct Prompt {
+pub(crate) struct ValidatedPickRequest {
     /// The request without its input and its candidates.
     fields: v1::PickRequest,
     path: &'static str,
@@ -47,7 +47,7 @@ enum Content {
     Tokens(Bytes),
 }
 
-impl Prompt {
+impl ValidatedPickRequest {
     pub(crate) async fn read(
         mut fields: v1::PickRequest,
         is_trusted: bool,
@@ -224,7 +224,7 @@ async fn with_model(field: &'static str, body: &Bytes, model: String) -> Result<
 
     let renamed = parse_body(body, move |body| {
         // The parser's message may quote the body, so the caller does not get it.
-        set_model(body, &model).map_err(|_| match MisplacedInput::find(field, body) {
+        set_model(body, &model).map_err(|_| match MisplacedInputError::find(field, body) {
             Some(misplaced) => invalid("input", misplaced.to_string()),
             None => invalid("input", "the body is not a JSON object"),
         })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::access::{Caller, Right};
-use common_server::guard::RequestTimeout;
+use common_server::guard::RequestTimeoutLayer;
 use ipnet::IpNet;
 use proto_api::v1::picker_server::{self, PickerServer};
 use proto_api::{Failure, FailureKind, limits, v1};
@@ -59,7 +59,7 @@ impl PickService {
         let with_timeout = |inner: ConcurrencyLimit<PickerServer<Self>>| {
             let decider = Arc::clone(&self.picks.decider);
             service_fn(move |request: HttpRequest<Body>| {
-                let timeout = RequestTimeout {
+                let timeout = RequestTimeoutLayer {
                     limit: CALL_TIMEOUT.saturating_add(decider.queue_timeout()),
                     refusal: too_late,
                 };

@@ -35,7 +35,7 @@ pub(crate) struct TicketEndpoint {
 const RANDOM_BITS: u32 = 96;
 const TICKET_BYTES: usize = 32;
 
-pub(crate) struct Tickets {
+pub(crate) struct TicketRegistry {
     own_tag: u32,
     open: Mutex<OpenTickets>,
     permits: Arc<Semaphore>,
@@ -66,7 +66,7 @@ pub(crate) struct Ticket {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Tickets {
+impl TicketRegistry {
     pub(crate) fn new(limit: usize, own_tag: u32) -> Self {
         let mut all = Registry::default();
         Self {

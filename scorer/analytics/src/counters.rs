@@ -69,7 +69,7 @@ impl EnginesWithHitCounters {
 /// The counters of the [`EnginesWithHitCounters`], and the requests that were routed to these engines, in one
 /// span of time.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct CounterSums {
+pub(crate) struct CountedAndRoutedSums {
     pub(crate) counted_requests: u64,
     pub(crate) counted: PromptTokenCounts,
     pub(crate) routed_requests: u64,
@@ -90,7 +90,7 @@ pub(crate) struct HitEstimateCorrection {
     pub(crate) is_exact: bool,
 }
 
-impl CounterSums {
+impl CountedAndRoutedSums {
     pub(crate) fn of_gain(gain: &EngineCounterIncrease) -> Self {
         Self {
             counted_requests: gain.requests,
@@ -180,7 +180,7 @@ impl CounterSums {
     }
 }
 
-impl AddAssign for CounterSums {
+impl AddAssign for CountedAndRoutedSums {
     fn add_assign(&mut self, other: Self) {
         self.counted_requests += other.counted_requests;
         self.counted += other.counted;
@@ -195,12 +195,12 @@ mod tests {
     use super::*;
 
     /// Each request has 100 tokens. The arguments are requests and cached tokens.
-    fn sums(counted: (u64, u64), known: (u64, u64), estimated: (u64, u64)) -> CounterSums {
+    fn sums(counted: (u64, u64), known: (u64, u64), estimated: (u64, u64)) -> CountedAndRoutedSums {
         let tokens = |(requests, cached): (u64, u64)| PromptTokenCounts {
             prompt: 100 * requests,
             cached,
         };
-        CounterSums {
+        CountedAndRoutedSums {
             counted_requests: counted.0,
             counted: tokens(counted),
             routed_requests: known.0 + estimated.0,
@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    fn corrected(sums: CounterSums) -> Option<(u64, u64, bool)> {
+    fn corrected(sums: CountedAndRoutedSums) -> Option<(u64, u64, bool)> {
         let correction = sums.correction()?;
         Some((
             correction.cached,

@@ -15,7 +15,7 @@ use proto_api::v1::Decision;
 
 use crate::compat;
 use crate::counters::{EngineCounterIncrease, EnginesWithHitCounters};
-use crate::savings::{RoutedRequests, SavingsTally, SentPrompts};
+use crate::savings::{RoutedRequestTallyView, SavingsTally, SentPrefixHistory};
 use ring::DecisionRing;
 
 pub use filter::DecisionFilter;
@@ -36,7 +36,7 @@ pub struct Decisions {
 #[derive(Debug)]
 struct DecisionsState {
     ring: DecisionRing,
-    prompts: SentPrompts,
+    prompts: SentPrefixHistory,
     counted_engines: EnginesWithHitCounters,
 }
 
@@ -51,7 +51,7 @@ impl Decisions {
     pub fn new(tally: Arc<SavingsTally>) -> Self {
         let state = DecisionsState {
             ring: DecisionRing::new(CAPACITY),
-            prompts: SentPrompts::default(),
+            prompts: SentPrefixHistory::default(),
             counted_engines: EnginesWithHitCounters::default(),
         };
         Self {
@@ -111,8 +111,8 @@ impl Decisions {
         self.tally.add_gains(gains, Instant::now());
     }
 
-    pub fn routed_requests(&self) -> RoutedRequests<'_> {
-        RoutedRequests {
+    pub fn routed_requests(&self) -> RoutedRequestTallyView<'_> {
+        RoutedRequestTallyView {
             tally: &self.tally,
             remembered: self.state.lock().prompts.remembered(Instant::now()),
         }

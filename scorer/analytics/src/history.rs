@@ -12,7 +12,7 @@ use proto_api::v1::Decision;
 use serde::Serialize;
 
 use self::traffic::TrafficSums;
-use crate::counters::{CounterSums, EngineCounterIncrease, EnginesWithHitCounters};
+use crate::counters::{CountedAndRoutedSums, EngineCounterIncrease, EnginesWithHitCounters};
 
 /// How often engines' states are noted, in seconds.
 pub const SAMPLE_S: u64 = Resolution::FINE.step_s;
@@ -96,21 +96,21 @@ struct TimeSeries(Vec<(Resolution, VecDeque<TimeBucket>)>);
 struct TimeBucket {
     start: u64,
     /// The moment with the most engines missing.
-    engines: Option<EngineCount>,
+    engines: Option<UpAndTotalEngines>,
     /// The moment with the most requests waiting.
-    under_way: Option<RequestCount>,
+    under_way: Option<WaitingRunningCounts>,
     traffic: TrafficSums,
 }
 
 /// The requests at pickers and in engines at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct RequestCount {
+pub struct WaitingRunningCounts {
     pub waiting: u64,
     pub running: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct EngineCount {
+pub struct UpAndTotalEngines {
     pub up: u32,
     pub all: u32,
 }
@@ -119,8 +119,8 @@ pub struct EngineCount {
 #[derive(Debug, Serialize)]
 pub struct DashboardDataPoint {
     seconds: f64,
-    engines: Option<EngineCount>,
-    under_way: Option<RequestCount>,
+    engines: Option<UpAndTotalEngines>,
+    under_way: Option<WaitingRunningCounts>,
     #[serde(flatten)]
     traffic: TrafficSums,
 }
@@ -207,7 +207,7 @@ impl History {
         for gain in gains {
             let traffic = match (is_routing, gain.counts_hits) {
                 (false, _) => TrafficSums::of_gain(gain, prefill_rate),
-                (true, true) => TrafficSums::of_counters(CounterSums::of_gain(gain)),
+                (true, true) => TrafficSums::of_counters(CountedAndRoutedSums::of_gain(gain)),
                 (true, false) => continue,
             };
             for subject in [
@@ -220,13 +220,18 @@ impl History {
         }
     }
 
-    pub fn note_engines(&mut self, now: u64, subject: SeriesScope<'_>, count: EngineCount) {
+    pub fn note_engines(&mut self, now: u64, subject: SeriesScope<'_>, count: UpAndTotalEngines) {
         self.change(subject, now, |step| {
             step.engines = worse(step.engines, Some(count))
         });
     }
 
-    pub fn note_requests(&mut self, now: u64, subject: SeriesScope<'_>, count: RequestCount) {
+    pub fn note_requests(
+        &mut self,
+        now: u64,
+        subject: SeriesScope<'_>,
+        count: WaitingRunningCounts,
+    ) {
         self.change(subject, now, |step| {
             step.under_way = step.under_way.max(Some(count))
         });
@@ -288,7 +293,7 @@ impl History {
         }
 
         figures.traffic.correct_estimates(|| {
-            let mut wider = CounterSums::default();
+            let mut wider = CountedAndRoutedSums::default();
             for step in steps_since(from.saturating_sub(COUNTERS_BEFORE_S)) {
                 wider += step.traffic.counters;
             }
@@ -335,7 +340,10 @@ fn truncated(name: &str) -> &str {
 }
 
 /// The count with more engines missing.
-fn worse(one: Option<EngineCount>, other: Option<EngineCount>) -> Option<EngineCount> {
+fn worse(
+    one: Option<UpAndTotalEngines>,
+    other: Option<UpAndTotalEngines>,
+) -> Option<UpAndTotalEngines> {
     let counts = one.into_iter().chain(other);
     counts.max_by_key(|count| count.all - count.up)
 }

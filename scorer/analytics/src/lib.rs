@@ -20,8 +20,9 @@ pub use counters::{EngineCounterIncrease, PromptTokenCounts};
 pub use decisions::{DecisionFilter, Decisions};
 pub use observed_index::{IndexView, ObservedIndex};
 pub use savings::{
-    Basis, Cause, ComputedBlockCounter, EngineMetrics, EventSums, Hits, ModelSavings, MoreCache,
-    ReasonShare, RequesterShare, RoutedRequests, Savings, SavingsTally, causes_in_words,
+    CacheHitsOfBasis, CacheMissCauseReport, ComputedBlockCounter, EngineReportedHitTotals,
+    EventDerivedTokenTotals, HitCountBasis, LargerCacheEstimate, MissReasonShare, ModelSavings,
+    RequesterShare, RoutedRequestTallyView, Savings, SavingsTally, causes_in_words,
     register_savings, span,
 };
 pub use seen_blocks::{SeenBlocks, SeenPrefixLengths};

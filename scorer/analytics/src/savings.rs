@@ -25,12 +25,12 @@ mod stored_blocks;
 mod tally;
 mod without_events;
 
-pub use counted::EngineMetrics;
-pub use hits::{Basis, Hits};
+pub use counted::EngineReportedHitTotals;
+pub use hits::{CacheHitsOfBasis, HitCountBasis};
 pub use metrics::register_savings;
-pub use more_cache::MoreCache;
+pub use more_cache::LargerCacheEstimate;
 pub use reasons::{causes_in_words, span};
-pub(crate) use sent_prompts::SentPrompts;
+pub(crate) use sent_prompts::SentPrefixHistory;
 pub use stored_blocks::ComputedBlockCounter;
 pub use tally::SavingsTally;
 
@@ -41,10 +41,10 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use more_cache::MoreCacheVerdict;
-use reasons::{CacheMissReason, CauseKind};
+use reasons::{CacheMissCategory, CacheMissReason};
 use requesters::RequesterKind;
 use shares::{REQUESTS_MIN, is_routed_here, share};
-use tally::{SavingsSums, SumKind};
+use tally::{SavingsCounterKind, SavingsSums};
 
 /// The keys, tenants or conversations that a cause lists.
 const LISTED_MAX: usize = 5;
@@ -98,27 +98,27 @@ pub struct ModelSavings {
     pub hit_rate: Option<f64>,
     /// The parts of `prompt_tokens` and `cached_tokens`, by how the cached tokens are known.
     #[serde(default)]
-    pub hits: Vec<Hits>,
+    pub hits: Vec<CacheHitsOfBasis>,
     /// Sentences that say why the figures of requests may mislead.
     #[serde(default)]
     pub caveats: Vec<String>,
     /// The largest first.
-    pub causes: Vec<Cause>,
+    pub causes: Vec<CacheMissCauseReport>,
     /// Empty without events.
-    pub more_cache: Vec<MoreCache>,
+    pub more_cache: Vec<LargerCacheEstimate>,
     /// Set where the figures of `more_cache` say nothing, or rest on too few samples.
     #[serde(default)]
     pub more_cache_note: Option<String>,
-    pub events: Option<EventSums>,
+    pub events: Option<EventDerivedTokenTotals>,
     /// What KV events would add, where engines publish none.
     #[serde(default)]
     pub events_note: Option<String>,
     #[serde(default)]
-    pub engine_metrics: Option<EngineMetrics>,
+    pub engine_metrics: Option<EngineReportedHitTotals>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Cause {
+pub struct CacheMissCauseReport {
     pub cause: String,
     pub label: String,
     pub tokens: u64,
@@ -126,7 +126,7 @@ pub struct Cause {
     pub share: f64,
     /// The largest first. The detail, the remedy and the example are those of the first.
     #[serde(default)]
-    pub reasons: Vec<ReasonShare>,
+    pub reasons: Vec<MissReasonShare>,
     pub detail: Option<String>,
     pub remedy: String,
     /// The id of a recent request of which this was the largest cause.
@@ -142,7 +142,7 @@ pub struct Cause {
 
 /// The part of a cause that has one reason.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ReasonShare {
+pub struct MissReasonShare {
     pub reason: String,
     pub tokens: u64,
     pub remedy: String,
@@ -160,7 +160,7 @@ pub struct RequesterShare {
 
 /// What events alone tell, whoever routes.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct EventSums {
+pub struct EventDerivedTokenTotals {
     /// In whole blocks, replies included.
     pub computed_tokens: u64,
     pub held_elsewhere_tokens: u64,
@@ -174,7 +174,7 @@ pub struct EventSums {
 
 /// What a report reads of the pickers' decisions.
 #[derive(Debug, Clone, Copy)]
-pub struct RoutedRequests<'a> {
+pub struct RoutedRequestTallyView<'a> {
     pub(crate) tally: &'a SavingsTally,
     /// How far back prompts are known.
     pub(crate) remembered: Duration,
@@ -184,14 +184,14 @@ impl Savings {
     /// The sums of the last `period`. Requests may name an alias or an adapter, whereas events name
     /// the base model, so `base_model` resolves each name that it knows.
     pub fn of<'a>(
-        requests: RoutedRequests<'_>,
+        requests: RoutedRequestTallyView<'_>,
         stores: impl Iterator<Item = &'a ComputedBlockCounter>,
         period: Duration,
         base_model: impl Fn(&str) -> Option<String>,
         models_with_events: &BTreeSet<String>,
     ) -> Self {
         let now = Instant::now();
-        let RoutedRequests {
+        let RoutedRequestTallyView {
             tally: requests,
             remembered,
         } = requests;
@@ -229,10 +229,10 @@ impl ModelSavings {
         has_events: bool,
     ) -> Self {
         let sums = &raw.corrected();
-        let engine_metrics = EngineMetrics::of(sums);
+        let engine_metrics = EngineReportedHitTotals::of(sums);
         let counted_hit_rate = engine_metrics.as_ref().map(|metrics| metrics.hit_rate);
 
-        let has_events = has_events || sums[SumKind::Stored] > 0;
+        let has_events = has_events || sums[SavingsCounterKind::Stored] > 0;
         let more_cache_note = if has_events {
             MoreCacheVerdict::of(sums).note().map(str::to_owned)
         } else {
@@ -241,28 +241,33 @@ impl ModelSavings {
 
         Self {
             model,
-            requests: sums[SumKind::Requests],
-            prompt_tokens: sums[SumKind::Prompt],
-            cached_tokens: sums[SumKind::Cached],
-            unreported_tokens: sums[SumKind::Prompt] - sums[SumKind::ReportedPrompt],
-            unexplained_tokens: sums.of_cause(CauseKind::Unexplained),
-            hit_rate: share(sums[SumKind::Cached], sums[SumKind::Prompt]).or(counted_hit_rate),
-            hits: Hits::all(sums),
+            requests: sums[SavingsCounterKind::Requests],
+            prompt_tokens: sums[SavingsCounterKind::Prompt],
+            cached_tokens: sums[SavingsCounterKind::Cached],
+            unreported_tokens: sums[SavingsCounterKind::Prompt]
+                - sums[SavingsCounterKind::ReportedPrompt],
+            unexplained_tokens: sums.of_cause(CacheMissCategory::Unexplained),
+            hit_rate: share(
+                sums[SavingsCounterKind::Cached],
+                sums[SavingsCounterKind::Prompt],
+            )
+            .or(counted_hit_rate),
+            hits: CacheHitsOfBasis::all(sums),
             caveats: caveats(sums),
-            causes: Cause::all(sums, raw, remembered),
-            more_cache: MoreCache::all(sums),
+            causes: CacheMissCauseReport::all(sums, raw, remembered),
+            more_cache: LargerCacheEstimate::all(sums),
             more_cache_note,
-            events: EventSums::of(sums),
+            events: EventDerivedTokenTotals::of(sums),
             events_note: without_events::events_note(sums, has_events).map(str::to_owned),
             engine_metrics,
         }
     }
 }
 
-impl Cause {
+impl CacheMissCauseReport {
     /// The causes that have tokens, the largest first. `raw` has the sums before their correction.
     fn all(sums: &SavingsSums, raw: &SavingsSums, remembered: Duration) -> Vec<Self> {
-        let mut causes: Vec<_> = CauseKind::ALL
+        let mut causes: Vec<_> = CacheMissCategory::ALL
             .into_iter()
             .filter_map(|kind| Self::of(kind, sums, raw, remembered))
             .collect();
@@ -271,7 +276,7 @@ impl Cause {
     }
 
     fn of(
-        kind: CauseKind,
+        kind: CacheMissCategory,
         sums: &SavingsSums,
         raw: &SavingsSums,
         remembered: Duration,
@@ -288,7 +293,7 @@ impl Cause {
             CacheMissReason::NotReused | CacheMissReason::AmongOthers => Vec::new(),
             _ => RequesterShare::largest(raw, kind, attribute),
         };
-        let with_tokens = |reason: CacheMissReason| ReasonShare {
+        let with_tokens = |reason: CacheMissReason| MissReasonShare {
             reason: reason.text().name.to_owned(),
             tokens: sums[reason],
             remedy: remedy(reason, sums).to_owned(),
@@ -311,7 +316,11 @@ impl Cause {
 }
 
 impl RequesterShare {
-    fn largest(sums: &SavingsSums, cause: CauseKind, attribute: RequesterKind) -> Vec<Self> {
+    fn largest(
+        sums: &SavingsSums,
+        cause: CacheMissCategory,
+        attribute: RequesterKind,
+    ) -> Vec<Self> {
         let largest = sums.requesters.largest(cause, attribute, LISTED_MAX);
 
         let with_share = |(name, tokens): (&str, u64)| Self {
@@ -323,24 +332,26 @@ impl RequesterShare {
     }
 }
 
-impl EventSums {
+impl EventDerivedTokenTotals {
     /// `None` without events.
     fn of(sums: &SavingsSums) -> Option<Self> {
-        let elsewhere = sums[SumKind::StoredElsewhere];
-        let evicted = sums[SumKind::Within8];
+        let elsewhere = sums[SavingsCounterKind::StoredElsewhere];
+        let evicted = sums[SavingsCounterKind::Within8];
         let has_other_router = sums.compared() == 0 || !is_routed_here(sums);
         let remedy = if elsewhere > 0 && has_other_router {
             Some(FOR_OTHER_ROUTER)
         } else {
-            (elsewhere < sums.of_cause(CauseKind::HeldElsewhere) / 2).then_some(EVENTS_SEE_LESS)
+            (elsewhere < sums.of_cause(CacheMissCategory::HeldElsewhere) / 2)
+                .then_some(EVENTS_SEE_LESS)
         };
 
         Some(Self {
-            computed_tokens: sums[SumKind::Stored],
+            computed_tokens: sums[SavingsCounterKind::Stored],
             held_elsewhere_tokens: elsewhere,
-            share: share(elsewhere, sums[SumKind::Stored])?,
+            share: share(elsewhere, sums[SavingsCounterKind::Stored])?,
             evicted_tokens: evicted,
-            evicted_seconds_before: sums[SumKind::EvictedTokenSeconds].checked_div(evicted),
+            evicted_seconds_before: sums[SavingsCounterKind::EvictedTokenSeconds]
+                .checked_div(evicted),
             remedy: remedy.map(str::to_owned),
         })
     }
@@ -351,7 +362,7 @@ fn caveats(sums: &SavingsSums) -> Vec<String> {
     if hits::rest_on_estimates(sums) {
         caveats.push(HITS_ARE_ESTIMATED.to_owned());
     }
-    if (1..REQUESTS_MIN).contains(&sums[SumKind::Requests]) {
+    if (1..REQUESTS_MIN).contains(&sums[SavingsCounterKind::Requests]) {
         caveats.push(TOO_FEW_REQUESTS.to_owned());
     }
     caveats
@@ -397,7 +408,7 @@ fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> &'static str {
 }
 
 fn mean_unused_seconds(sums: &SavingsSums) -> Option<u64> {
-    sums[SumKind::UnusedTokenSeconds].checked_div(sums[SumKind::UnusedTokens])
+    sums[SavingsCounterKind::UnusedTokenSeconds].checked_div(sums[SavingsCounterKind::UnusedTokens])
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ const REFERENCE: u64 = 1 << 16;
 
 /// There is no memory for another record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SetsFull;
+pub(crate) struct HolderSetMemoryFull;
 
 #[derive(Debug, Default)]
 pub(crate) struct HolderSetInterner {
@@ -79,7 +79,7 @@ impl HolderSetInterner {
         root: &IndexRoot,
         set: HolderSetId,
         edit: HolderSetEdit,
-    ) -> Result<HolderSetId, SetsFull> {
+    ) -> Result<HolderSetId, HolderSetMemoryFull> {
         // A set of at most one holder is encoded in its id, so these edits need no record.
         match (set.view(), edit) {
             (DecodedHolderSet::Empty, HolderSetEdit::Add { slot, medium }) => {
@@ -125,7 +125,7 @@ impl HolderSetInterner {
         root: &IndexRoot,
         set: HolderSetId,
         ended: &[u64],
-    ) -> Result<HolderSetId, SetsFull> {
+    ) -> Result<HolderSetId, HolderSetMemoryFull> {
         let ended_in = |span: u32| ended.get(span as usize).copied().unwrap_or(0);
         match set.view() {
             DecodedHolderSet::Empty => return Ok(set),
@@ -245,7 +245,7 @@ impl HolderSetInterner {
     }
 
     /// The id of the set in `building`.
-    fn intern(&mut self, root: &IndexRoot) -> Result<HolderSetId, SetsFull> {
+    fn intern(&mut self, root: &IndexRoot) -> Result<HolderSetId, HolderSetMemoryFull> {
         if self.building.is_empty() {
             return Ok(HolderSetId::EMPTY);
         }
@@ -256,7 +256,7 @@ impl HolderSetInterner {
         // A full table doubles in `entry`, so its growth is charged beforehand.
         if self.by_content.len() == self.by_content.capacity() {
             let growth = self.by_content.allocation_size() * 2;
-            self.budget = self.budget.checked_sub(growth).ok_or(SetsFull)?;
+            self.budget = self.budget.checked_sub(growth).ok_or(HolderSetMemoryFull)?;
         }
 
         let building = &self.building;
@@ -274,7 +274,7 @@ impl HolderSetInterner {
         let record = self
             .space
             .take(words, &mut self.budget, |page| add_set_page(root, page))
-            .ok_or(SetsFull)?;
+            .ok_or(HolderSetMemoryFull)?;
         write(root, record, building);
         vacant.insert(record);
 

@@ -34,7 +34,7 @@ pub struct SharedBlocks {
 }
 
 /// A group of shared blocks, with the number by which groups are ranked.
-struct RankedGroup {
+struct RankedSharedBlocks {
     /// The (holder, medium, block) triples of the group.
     copies: u64,
     group: SharedBlocks,
@@ -47,7 +47,7 @@ pub(crate) fn sharing(
     counts: &dyn Fn(Holder) -> bool,
 ) -> BlockSharingReport {
     let mut shared_by_slot = vec![0; root.holder_slots.len()];
-    let mut ranking: Vec<RankedGroup> = Vec::new();
+    let mut ranking: Vec<RankedSharedBlocks> = Vec::new();
     let mut slots = Vec::new();
 
     for record in records {
@@ -92,7 +92,7 @@ pub(crate) fn sharing(
 }
 
 /// Adds a group, and keeps the [`MAX_GROUPS`] groups with the most copies.
-fn add_to_ranking(ranking: &mut Vec<RankedGroup>, copies: u64, group: SharedBlocks) {
+fn add_to_ranking(ranking: &mut Vec<RankedSharedBlocks>, copies: u64, group: SharedBlocks) {
     // Sets that differ only in media, or in holders that do not count, are one group.
     let existing = ranking
         .iter_mut()
@@ -102,7 +102,7 @@ fn add_to_ranking(ranking: &mut Vec<RankedGroup>, copies: u64, group: SharedBloc
             ranked.copies += copies;
             ranked.group.blocks += group.blocks;
         }
-        None => ranking.push(RankedGroup { copies, group }),
+        None => ranking.push(RankedSharedBlocks { copies, group }),
     }
 
     ranking.sort_by_key(|ranked| std::cmp::Reverse(ranked.copies));

@@ -16,7 +16,7 @@ use std::fs;
 use std::path::Path;
 
 use scorer_prompt::{
-    ChatBody, ChatInterface, Clock, CompletionRequest, Engine, Model, RequestLimits,
+    ChatApiKind, Clock, CompletionRequest, Engine, Model, PartlyParsedChatBody, RequestLimits,
     ServingSettings,
 };
 use serde_json::Value;
@@ -201,11 +201,11 @@ fn prompts(model: &Model, path: &str, body: &[u8]) -> Result<Vec<Vec<u32>>, Box<
             let prompts = model.completion(CompletionRequest::parse(body, &limits)?)?;
             return Ok(prompts.into_iter().map(|prompt| prompt.token_ids).collect());
         }
-        "/v1/chat/completions" => ChatInterface::Completions,
-        "/v1/responses" => ChatInterface::Responses,
-        "/v1/messages" => ChatInterface::Messages,
+        "/v1/chat/completions" => ChatApiKind::Completions,
+        "/v1/responses" => ChatApiKind::Responses,
+        "/v1/messages" => ChatApiKind::Messages,
         _ => return Err("no such path".into()),
     };
-    let chat = model.read_chat(ChatBody::read(interface, body, &limits)?)?;
+    let chat = model.read_chat(PartlyParsedChatBody::read(interface, body, &limits)?)?;
     Ok(vec![model.chat(chat)?.token_ids])
 }

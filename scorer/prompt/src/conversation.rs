@@ -11,8 +11,8 @@ use minijinja::value::{Enumerator, Object, ObjectExt};
 
 use crate::engine::Engine;
 use crate::long_texts::text_value;
-use crate::read::{ChatParts, Content, Message};
-use crate::reasoning::EffortStyle;
+use crate::read::{ChatTemplateFields, Content, Message};
+use crate::reasoning::ReasoningEffortDialect;
 use crate::serving::{ContentFormat, ModelFamily, ServingSettings};
 use crate::values::from_json;
 
@@ -44,14 +44,14 @@ const TURN_BYTES: usize = 64;
 
 /// The settings and template properties that an engine's conversion depends on.
 #[derive(Clone, Copy)]
-pub(crate) struct ChatRules<'a> {
+pub(crate) struct ChatConversionRules<'a> {
     pub(crate) options: &'a ServingSettings,
     pub(crate) family: ModelFamily,
-    pub(crate) efforts: EffortStyle,
+    pub(crate) efforts: ReasoningEffortDialect,
     pub(crate) format: ContentFormat,
     /// Whether the template mentions the role `developer`.
     pub(crate) knows_developer: bool,
-    pub(crate) multimodal: MultimodalMode,
+    pub(crate) multimodal: MultimodalRenderMode,
     /// Whether the template accepts system messages after other messages.
     pub(crate) late_system: bool,
 }
@@ -59,14 +59,14 @@ pub(crate) struct ChatRules<'a> {
 /// How multimodal parts are passed to a template. A chat with multimodal items is rendered both
 /// ways, and the first difference shows where the first multimodal part begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MultimodalMode {
+pub(crate) enum MultimodalRenderMode {
     /// As the engine gives them.
     Given,
     /// As a text that no template prints.
     Marked,
 }
 
-impl MultimodalMode {
+impl MultimodalRenderMode {
     /// The placeholder for multimodal items in a text.
     fn text(self) -> String {
         match self {
@@ -105,7 +105,7 @@ enum TurnContent {
 }
 
 impl Conversation {
-    pub(crate) fn new(parts: ChatParts, rules: ChatRules<'_>) -> Self {
+    pub(crate) fn new(parts: ChatTemplateFields, rules: ChatConversionRules<'_>) -> Self {
         let mut conversation = match rules.options.engine {
             Engine::Vllm(_) => vllm::conversation(parts, rules),
             Engine::Sglang(_) => sglang::conversation(parts, rules),

@@ -82,10 +82,10 @@ impl From<Engine> for String {
 #[error(
     "{0:?} is no engine that is known; write vllm or sglang, and its version if you like: vllm 0.35.0"
 )]
-pub struct EngineError(String);
+pub struct EngineNameParseError(String);
 
 impl FromStr for Engine {
-    type Err = EngineError;
+    type Err = EngineNameParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
@@ -98,13 +98,13 @@ impl FromStr for Engine {
         match (&*name.to_ascii_lowercase(), version) {
             ("vllm", Ok(version)) => Ok(Self::Vllm(version)),
             ("sglang", Ok(version)) => Ok(Self::Sglang(version)),
-            _ => Err(EngineError(text.chars().take(64).collect())),
+            _ => Err(EngineNameParseError(text.chars().take(64).collect())),
         }
     }
 }
 
 impl TryFrom<String> for Engine {
-    type Error = EngineError;
+    type Error = EngineNameParseError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()

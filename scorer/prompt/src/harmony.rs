@@ -7,7 +7,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use crate::conversation::with_joined_system;
-use crate::read::{ChatInterface, ChatParts, Message, ToolChoice};
+use crate::read::{ChatApiKind, ChatTemplateFields, Message, ToolChoice};
 use crate::render::{RenderError, RenderedChat, Template};
 use crate::serving::ServingSettings;
 use crate::values::from_json;
@@ -21,7 +21,7 @@ const ESCAPE: char = '\u{fdd0}';
 /// The prompt of a chat. Multimodal parts are left out.
 pub(crate) fn render(
     template: &Template,
-    parts: ChatParts,
+    parts: ChatTemplateFields,
     options: &ServingSettings,
 ) -> Result<RenderedChat, RenderError> {
     // The `openai-harmony` package of vLLM 0.28 and later names the recipient after the channel.
@@ -45,7 +45,7 @@ pub(crate) fn render(
     let tools: Json = serde_json::from_str(&escape_special(&tools.to_string())).unwrap_or_default();
 
     let messages = match parts.interface {
-        ChatInterface::Messages => with_joined_system(parts.messages, true),
+        ChatApiKind::Messages => with_joined_system(parts.messages, true),
         _ => parts.messages,
     };
     let mut turns = Vec::with_capacity(messages.len());
@@ -63,7 +63,7 @@ pub(crate) fn render(
         "result_channel_first": result_channel_first,
         "call_channel_first": call_channel_first,
         "keeps_empty_reasoning": options.engine.since(0, 35, 0),
-        "items": parts.interface == ChatInterface::Responses,
+        "items": parts.interface == ChatApiKind::Responses,
     });
     let escaped = template.run(from_json(variables), 0)?;
     Ok(unescape(&escaped))

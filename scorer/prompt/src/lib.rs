@@ -29,20 +29,21 @@ mod token_cache;
 mod values;
 
 pub use causes::with_causes;
-pub use engine::{Engine, EngineError};
+pub use engine::{Engine, EngineNameParseError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
 pub use json::JsonError;
 pub use library::{
-    LOAD_MAX, LibraryError, LibrarySettings, LoadStall, LoadedModel, ModelLibrary, ModelLocation,
-    ModelReloadReport, ModelSource, UnlistedModelPolicy,
+    LOAD_MAX, LibraryError, LibrarySettings, LoadStallReason, LoadedModel, ModelLibrary,
+    ModelLocation, ModelReloadReport, ModelSource, UnlistedModelPolicy,
 };
 pub use limits::{RenderLimits, RequestLimits};
-pub use model::{HybridLayers, LoadError, Model, ModelFiles, PromptText};
+pub use model::{HybridLayerKind, LoadError, Model, ModelFiles, PartlyTokenizedPrompt};
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
-    Body, BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
-    PlainPrompt, PromptLogprobs, TokenizeOptions, Truncate,
+    Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest,
+    PartlyParsedChatBody, PromptLogprobsFlags, TokenizeOptions, TruncationTarget,
+    UntokenizedPromptBytes,
 };
-pub use render::{RenderError, Template, TemplateError};
+pub use render::{RenderError, Template, TemplateCompileError};
 pub use serving::{Clock, ContentFormat, ServingSettings};
 pub use token_cache::TokenCacheStats;

@@ -18,14 +18,14 @@ use parking_lot::{Mutex, RwLock};
 use crate::causes::with_causes;
 use crate::engine::Engine;
 use crate::hub::{HubError, HubModel, HubSettings};
-use crate::model::{HybridLayers, LoadError, Model, read_model_config};
+use crate::model::{HybridLayerKind, LoadError, Model, read_model_config};
 use crate::serving::ServingSettings;
 use crate::token_cache::{MODEL_BYTES, TokenCache, TokenCacheStats};
 use layers::LayersByModel;
-use location::DescribedModel;
+use location::ModelLocationHints;
 use slot::ModelSlot;
 
-pub use progress::{LOAD_MAX, LoadStall};
+pub use progress::{LOAD_MAX, LoadStallReason};
 pub use reload::ModelReloadReport;
 
 #[derive(Clone)]
@@ -130,7 +130,7 @@ pub struct ModelLibrary {
     slots: Mutex<ModelLru>,
     layers: LayersByModel,
     token_cache: Arc<TokenCache>,
-    described: Mutex<HashMap<String, DescribedModel>>,
+    described: Mutex<HashMap<String, ModelLocationHints>>,
 }
 
 #[derive(Debug, Default)]
@@ -276,7 +276,7 @@ impl ModelLibrary {
     }
 
     /// What the model's `config.json` says, once a load has found that file. Never blocks.
-    pub fn hybrid_layers(&self, name: &str) -> HybridLayers {
+    pub fn hybrid_layers(&self, name: &str) -> HybridLayerKind {
         self.layers.get(name).hybrid
     }
 
@@ -306,7 +306,7 @@ impl ModelLibrary {
         slots.any(|slot| slot.is_loading() && slot.stall(now).is_none())
     }
 
-    pub fn stall(&self, name: &str) -> Option<LoadStall> {
+    pub fn stall(&self, name: &str) -> Option<LoadStallReason> {
         self.slots
             .lock()
             .by_name

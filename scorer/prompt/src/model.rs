@@ -17,8 +17,8 @@ pub(crate) use files::{
     read_model_config,
 };
 pub use files::{LoadError, ModelFiles};
-pub use hybrid_layers::HybridLayers;
-pub use prompt_text::PromptText;
+pub use hybrid_layers::HybridLayerKind;
+pub use prompt_text::PartlyTokenizedPrompt;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -32,16 +32,16 @@ use crate::harmony;
 use crate::limits::{RenderLimits, RequestLimits};
 use crate::prompt::{PromptError, TokenizedPrompt};
 use crate::read::{
-    BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
-    TokenizeOptions, Truncate,
+    BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest, PartlyParsedChatBody,
+    TokenizeOptions, TruncationTarget,
 };
-use crate::render::{RenderedChat, Template, TemplateError};
-use crate::serving::{ModelFamily, ModelTraits, ServingSettings};
+use crate::render::{RenderedChat, Template, TemplateCompileError};
+use crate::serving::{ModelFamily, ServingSettings, SpecialTokensAndFamily};
 use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
-use vocabularies::Vocabularies;
+use vocabularies::ModelTokenizerVariants;
 
 /// How many renderings for other engines a model keeps. The oldest is dropped first.
 const OTHER_RENDERINGS_MAX: usize = 16;
@@ -52,7 +52,7 @@ pub struct Model {
     name: String,
     tokenizer: Arc<ModelTokenizer>,
     token_cache: Arc<TokenCache>,
-    sources: Arc<ModelSources>,
+    sources: Arc<ModelRenderingAssets>,
     templates: Templates,
     /// The model's kind, if the engine renders its chats in code instead of a template.
     own_renderer: Option<String>,
@@ -67,12 +67,12 @@ pub struct Model {
 
 /// What every rendering is made from.
 #[derive(Debug)]
-struct ModelSources {
+struct ModelRenderingAssets {
     /// Without the vocabularies.
     files: ModelFiles,
     config: TokenizerConfig,
-    vocabularies: Vocabularies,
-    traits: ModelTraits,
+    vocabularies: ModelTokenizerVariants,
+    traits: SpecialTokensAndFamily,
 }
 
 impl Model {
@@ -92,13 +92,13 @@ impl Model {
         let config = files.tokenizer_config()?;
         let special_tokens = SpecialTokens::of(&config, &files)?;
         let family = ModelFamily::of(&files, &config)?;
-        let vocabularies = Vocabularies::load(&mut files, &config, &special_tokens)?;
+        let vocabularies = ModelTokenizerVariants::load(&mut files, &config, &special_tokens)?;
 
-        let sources = Arc::new(ModelSources {
+        let sources = Arc::new(ModelRenderingAssets {
             files,
             config,
             vocabularies,
-            traits: ModelTraits {
+            traits: SpecialTokensAndFamily {
                 special_tokens: special_tokens.into_variables(),
                 family,
             },
@@ -148,7 +148,7 @@ impl Model {
 
     fn with_templates(
         name: &str,
-        sources: Arc<ModelSources>,
+        sources: Arc<ModelRenderingAssets>,
         token_cache: Arc<TokenCache>,
         options: ServingSettings,
     ) -> Result<Self, LoadError> {
@@ -201,7 +201,7 @@ impl Model {
     }
 
     /// Converts a body of any interface to a chat, as the model's engine does.
-    pub fn read_chat(&self, body: ChatBody) -> Result<ChatRequest, BodyError> {
+    pub fn read_chat(&self, body: PartlyParsedChatBody) -> Result<ChatRequest, BodyError> {
         let engine = self.engine();
         let template = self.templates.pick(false).filter(|_| self.is_sglang());
         body.into_chat_by(
@@ -230,10 +230,10 @@ impl Model {
         &self,
         mut request: ChatRequest,
         salt: Option<&CacheSalt>,
-    ) -> Result<PromptText, PromptError> {
+    ) -> Result<PartlyTokenizedPrompt, PromptError> {
         if self.is_sglang() {
             if let Some(ids) = request.parts.sglang.input_ids.take() {
-                return Ok(PromptText::of_ids(ids));
+                return Ok(PartlyTokenizedPrompt::of_ids(ids));
             }
             // The engine salts such a prompt with its multimodal items, so no other request shares
             // its start.
@@ -241,13 +241,13 @@ impl Model {
                 && request.is_multimodal()
                 && self.engine().since(1, 0, 0)
             {
-                return Ok(PromptText::of_ids(Vec::new()).before_multimodal());
+                return Ok(PartlyTokenizedPrompt::of_ids(Vec::new()).before_multimodal());
             }
         } else if let Some(ids) = request.forwarded_ids.take()
             && self.engine().since(0, 27, 0)
             && !request.is_multimodal()
         {
-            return Ok(PromptText::of_ids(ids));
+            return Ok(PartlyTokenizedPrompt::of_ids(ids));
         }
 
         let mut options = request.common.tokenize;
@@ -318,7 +318,7 @@ impl Model {
         } = request;
 
         // An empty list in a chat counts as no tools. vLLM 0.26 to 0.32 refuse such a chat.
-        if parts.interface == ChatInterface::Completions
+        if parts.interface == ChatApiKind::Completions
             && !self.is_sglang()
             && self.engine().since(0, 33, 0)
         {
@@ -335,7 +335,7 @@ impl Model {
         }
 
         // SGLang uses the template of gpt-oss for its other interfaces only.
-        if parts.interface == ChatInterface::Responses
+        if parts.interface == ChatApiKind::Responses
             && self.is_sglang()
             && self.tokenizer.is_added_token("<|channel|>")
         {
@@ -457,7 +457,7 @@ impl Model {
     fn compile(&self, source: &str) -> Result<Template, PromptError> {
         let limit = RenderLimits::REQUEST_TEMPLATE_BYTES;
         if source.len() > limit {
-            return Err(PromptError::Template(TemplateError {
+            return Err(PromptError::Template(TemplateCompileError {
                 line: 0,
                 reason: format!("{} bytes are more than {limit}", source.len()),
             }));
@@ -482,8 +482,10 @@ impl Model {
     fn truncation(&self, options: TokenizeOptions) -> Result<Option<Truncation>, PromptError> {
         let limit = match options.truncate {
             None => return Ok(None),
-            Some(Truncate::To(limit)) => limit,
-            Some(Truncate::ToContext { output_tokens }) => self.context_limit(output_tokens)?,
+            Some(TruncationTarget::To(limit)) => limit,
+            Some(TruncationTarget::ToContext { output_tokens }) => {
+                self.context_limit(output_tokens)?
+            }
         };
         Ok(Some(Truncation {
             limit,

@@ -4,7 +4,7 @@ use proto_model::CacheSalt;
 
 use crate::engine::Engine;
 use crate::read::BodyError;
-use crate::render::{RenderError, TemplateError};
+use crate::render::{RenderError, TemplateCompileError};
 
 /// One prompt's token ids, with what else its block keys depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum PromptError {
         engine: Engine,
     },
     #[error("the request's chat_template cannot be compiled")]
-    Template(#[source] TemplateError),
+    Template(#[source] TemplateCompileError),
     #[error("the chat template cannot be rendered")]
     Render(#[source] RenderError),
     #[error("the tokenizer of model {model:?} failed: {reason}")]

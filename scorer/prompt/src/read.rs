@@ -19,13 +19,13 @@ mod responses_tools;
 mod sglang;
 mod tools;
 
-pub use body::{ChatBody, ChatInterface};
-pub(crate) use chat::ChatParts;
+pub use body::{ChatApiKind, PartlyParsedChatBody};
 pub use chat::ChatRequest;
+pub(crate) use chat::ChatTemplateFields;
 pub use completion::{CompletionPrompt, CompletionRequest};
 pub(crate) use message::{Content, Message, Part, without_billing_line};
-pub use plain::PlainPrompt;
-pub(crate) use sglang::SglangRules;
+pub use plain::UntokenizedPromptBytes;
+pub(crate) use sglang::SglangConversionRules;
 pub(crate) use tools::{Tool, ToolCall, ToolChoice};
 
 use proto_model::CacheSalt;
@@ -56,13 +56,13 @@ pub struct TokenizeOptions {
     /// default for chat, whose template writes them, on for completions.
     pub add_special_tokens: bool,
     /// How many of the prompt's tokens to keep; `None` keeps all.
-    pub truncate: Option<Truncate>,
+    pub truncate: Option<TruncationTarget>,
     /// Whether truncation keeps the first tokens; the default keeps the last.
     pub truncate_right: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Truncate {
+pub enum TruncationTarget {
     To(usize),
     /// To the length that the model's context allows (`-1`).
     ToContext {
@@ -78,17 +78,17 @@ pub(crate) struct CommonRequestFields {
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) tokenize: TokenizeOptions,
     pub(crate) lora_path: Option<String>,
-    pub(crate) prompt_logprobs: PromptLogprobs,
+    pub(crate) prompt_logprobs: PromptLogprobsFlags,
 }
 
 /// Whether a request asks for the log probabilities of its prompt's tokens, as each engine reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PromptLogprobs {
+pub struct PromptLogprobsFlags {
     vllm: bool,
     sglang: bool,
 }
 
-impl PromptLogprobs {
+impl PromptLogprobsFlags {
     /// Whether the engine computes the whole prompt for the log probabilities, whatever its cache
     /// holds.
     pub fn bypass_cache_of(self, engine: Engine) -> bool {

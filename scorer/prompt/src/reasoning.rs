@@ -24,11 +24,11 @@ pub(crate) struct ReasoningStyle {
     pub(crate) switch: &'static str,
     /// What encloses reasoning in a text; `None` if the model does not reason.
     pub(crate) tags: Option<[&'static str; 2]>,
-    pub(crate) efforts: EffortStyle,
+    pub(crate) efforts: ReasoningEffortDialect,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EffortStyle {
+pub(crate) enum ReasoningEffortDialect {
     Usual,
     /// The effort is also the switch.
     Mistral,
@@ -43,19 +43,19 @@ impl ReasoningStyle {
         reads_field: true,
         switch: "enable_thinking",
         tags: Some(THINK_TAGS),
-        efforts: EffortStyle::Usual,
+        efforts: ReasoningEffortDialect::Usual,
     };
 
     pub(crate) fn detect(source: &str) -> Self {
         let has_all = |texts: &[&str]| texts.iter().all(|text| source.contains(text));
         let efforts = if has_all(&["reasoning_effort", "[THINK]"]) {
-            EffortStyle::Mistral
+            ReasoningEffortDialect::Mistral
         } else if has_all(&["reasoning_effort", "reasoning_mode_token", "no_think"]) {
-            EffortStyle::Hunyuan
+            ReasoningEffortDialect::Hunyuan
         } else if has_all(&["low_effort", "truncate_history_thinking"]) {
-            EffortStyle::Nemotron
+            ReasoningEffortDialect::Nemotron
         } else {
-            EffortStyle::Usual
+            ReasoningEffortDialect::Usual
         };
 
         let tags = TAGS.iter().find(|(sign, _)| source.contains(sign));

@@ -9,7 +9,7 @@ mod python;
 mod syntax;
 mod tojson;
 
-pub use error::{RenderError, TemplateError};
+pub use error::{RenderError, TemplateCompileError};
 
 use std::io;
 use std::sync::OnceLock;
@@ -18,13 +18,15 @@ use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
 use self::syntax::{operators, shape, source};
-use crate::conversation::{CONTINUE_TAG, ChatRules, Conversation, MultimodalMode, PromptEnding};
+use crate::conversation::{
+    CONTINUE_TAG, ChatConversionRules, Conversation, MultimodalRenderMode, PromptEnding,
+};
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
 use crate::long_texts;
-use crate::read::{ChatInterface, ChatParts, SglangRules};
+use crate::read::{ChatApiKind, ChatTemplateFields, SglangConversionRules};
 use crate::reasoning::ReasoningStyle;
-use crate::serving::{ContentFormat, ModelTraits, ServingSettings};
+use crate::serving::{ContentFormat, ServingSettings, SpecialTokensAndFamily};
 use crate::values::from_json;
 
 const NAME: &str = "chat_template";
@@ -58,14 +60,14 @@ impl Template {
         source: &str,
         limits: RenderLimits,
         options: &ServingSettings,
-    ) -> Result<Self, TemplateError> {
+    ) -> Result<Self, TemplateCompileError> {
         let prepared = source::prepare(source);
         shape::check(&prepared)?;
 
         let mut template = shape::with_stack(shape::COMPILE, || {
             Self::compile_shallow(prepared, limits, options)
         })
-        .map_err(|reason| TemplateError { line: 0, reason })??;
+        .map_err(|reason| TemplateCompileError { line: 0, reason })??;
 
         // Engines test for late system messages in a Jinja that lacks this tag, so their test fails.
         if source.contains("endgeneration") {
@@ -78,7 +80,7 @@ impl Template {
         source: String,
         limits: RenderLimits,
         options: &ServingSettings,
-    ) -> Result<Self, TemplateError> {
+    ) -> Result<Self, TemplateCompileError> {
         let detect = || ContentFormat::detect(&source, options.engine);
         let format = options.content_format.unwrap_or_else(detect);
         let mentions_content = source.contains("content");
@@ -87,7 +89,7 @@ impl Template {
         let mut environment = environment::new(limits, options.clock.clone());
         environment
             .add_template_owned(NAME, source::split_sums(&operators::rewrite(&source)))
-            .map_err(|error| TemplateError::new(&error))?;
+            .map_err(|error| TemplateCompileError::new(&error))?;
 
         Ok(Self {
             environment,
@@ -110,8 +112,8 @@ impl Template {
         self.takes_encoded_tools
     }
 
-    pub(crate) fn sglang_rules(&self, engine: Engine) -> SglangRules {
-        SglangRules {
+    pub(crate) fn sglang_rules(&self, engine: Engine) -> SglangConversionRules {
+        SglangConversionRules {
             engine,
             late_system: self.takes_late_system(engine),
             reasoning: self.reasoning,
@@ -122,8 +124,8 @@ impl Template {
     /// variables.
     pub(crate) fn render(
         &self,
-        parts: ChatParts,
-        model: &ModelTraits,
+        parts: ChatTemplateFields,
+        model: &SpecialTokensAndFamily,
         options: &ServingSettings,
     ) -> Result<RenderedChat, RenderError> {
         let render = |parts, multimodal| self.render_with(parts, model, options, multimodal);
@@ -131,11 +133,11 @@ impl Template {
         // The text ends where it begins to depend on how multimodal parts are passed.
         let until_multimodal = parts.is_multimodal();
         let marked = if until_multimodal {
-            Some(render(parts.clone(), MultimodalMode::Marked)?)
+            Some(render(parts.clone(), MultimodalRenderMode::Marked)?)
         } else {
             None
         };
-        let (mut text, cut) = render(parts, MultimodalMode::Given)?;
+        let (mut text, cut) = render(parts, MultimodalRenderMode::Given)?;
         if let Some((marked, _)) = marked {
             text.truncate(common_length(&text, &marked));
         }
@@ -151,19 +153,19 @@ impl Template {
     /// The prompt's text, and the byte offset that no token may span, if there is one.
     fn render_with(
         &self,
-        parts: ChatParts,
-        model: &ModelTraits,
+        parts: ChatTemplateFields,
+        model: &SpecialTokensAndFamily,
         options: &ServingSettings,
-        multimodal: MultimodalMode,
+        multimodal: MultimodalRenderMode,
     ) -> Result<(String, Option<usize>), RenderError> {
-        let rules = ChatRules {
+        let rules = ChatConversionRules {
             options,
             family: model.family,
             efforts: self.reasoning.efforts,
             format: self.format,
             knows_developer: self.knows_developer,
             multimodal,
-            late_system: parts.interface != ChatInterface::Messages
+            late_system: parts.interface != ChatApiKind::Messages
                 || self.takes_late_system(options.engine),
         };
         let mut conversation = Conversation::new(parts, rules);
@@ -290,8 +292,8 @@ impl Template {
     /// template can build with [`RenderLimits::REQUEST_FUEL`].
     pub(crate) fn render_untrusted(
         &self,
-        parts: ChatParts,
-        model: &ModelTraits,
+        parts: ChatTemplateFields,
+        model: &SpecialTokensAndFamily,
         options: &ServingSettings,
     ) -> Result<RenderedChat, RenderError> {
         shape::with_stack(shape::RENDER, || self.render(parts, model, options))

@@ -50,7 +50,7 @@ pub enum ContentFormat {
 
 /// What a template's input takes from the model.
 #[derive(Debug)]
-pub(crate) struct ModelTraits {
+pub(crate) struct SpecialTokensAndFamily {
     pub(crate) special_tokens: Vec<(String, Value)>,
     pub(crate) family: ModelFamily,
 }

@@ -33,7 +33,7 @@ pub struct RevisionWentBack {
 
 /// How much is known only from routing decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RouteOnlyCounts {
+pub struct RoutingInferredEntryCounts {
     /// Speculative and estimated holders that have, or recently had, blocks.
     pub holders: usize,
     /// Blocks that engines have not confirmed yet.
@@ -151,9 +151,9 @@ impl ReplicaContent {
         self.replaced.clone()
     }
 
-    pub fn routed(&self) -> RouteOnlyCounts {
+    pub fn routed(&self) -> RoutingInferredEntryCounts {
         let directory = self.directory();
-        let mut routed = RouteOnlyCounts::default();
+        let mut routed = RoutingInferredEntryCounts::default();
         for known in directory.publishers() {
             let holders = [known.speculative, known.estimated];
             routed.holders += holders.iter().flatten().count();

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::content::{ReplicaContent, RevisionWentBack};
-use crate::lag_log::LagLog;
+use crate::lag_log::ReplicaLagLogger;
 use crate::overflow::OverflowReloadTrigger;
 use crate::replica::{Replica, WENT_BACK_THRESHOLD};
 
@@ -33,7 +33,7 @@ const PURGE_PAUSE: Duration = Duration::from_millis(900);
 const LAGGING_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
-enum WatchEnd {
+enum WatchEndReason {
     #[error(transparent)]
     Failed(#[from] WatchError),
     #[error("the store has been silent for {0:?}")]
@@ -100,19 +100,19 @@ async fn follow(replica: &Replica, watch: &dyn IndexWatch, stop: &CancellationTo
         failures = failures.saturating_add(1);
         let mut wait = Duration::ZERO;
         match &end {
-            WatchEnd::HasRoom => {
+            WatchEndReason::HasRoom => {
                 info!(store, "{end}");
                 continue;
             }
-            WatchEnd::WentBack(back) => {
+            WatchEndReason::WentBack(back) => {
                 refused(replica, back);
                 if replica.store_went_back() {
                     wait = LAGGING_MAX;
                 }
             }
-            WatchEnd::Failed(WatchError::Diverged { at }) => report_divergence(store, *at),
+            WatchEndReason::Failed(WatchError::Diverged { at }) => report_divergence(store, *at),
             // The store may be reopened, so retry at the longest interval.
-            WatchEnd::Failed(error) if !error.retryable() => failures = u32::MAX,
+            WatchEndReason::Failed(error) if !error.retryable() => failures = u32::MAX,
             _ => {}
         }
 
@@ -149,20 +149,20 @@ async fn follow_watch(
     progressed: &mut bool,
     resume: &mut Option<Position>,
     overflow: &mut OverflowReloadTrigger,
-) -> WatchEnd {
+) -> WatchEndReason {
     let timeout = replica.settings.silent_after;
     let mut items = watch.watch_from(*resume);
     let mut staged = None;
     let mut deadline = Instant::now() + timeout;
     let mut purge_at = Instant::now();
-    let mut lag_log = LagLog::default();
+    let mut lag_log = ReplicaLagLogger::default();
     loop {
         let item = match next_item(&mut items, deadline).await {
-            Err(_) => return WatchEnd::Silent(timeout),
-            Ok(None) => return WatchEnd::Finished,
+            Err(_) => return WatchEndReason::Silent(timeout),
+            Ok(None) => return WatchEndReason::Finished,
             Ok(Some(Err(WatchError::WentBack { offered, at }))) => {
                 *resume = None;
-                return WatchEnd::WentBack(RevisionWentBack {
+                return WatchEndReason::WentBack(RevisionWentBack {
                     from: at,
                     to: offered,
                 });
@@ -180,7 +180,7 @@ async fn follow_watch(
             *resume = None;
             *overflow = OverflowReloadTrigger::default();
         } else if resume.is_none() && staged.is_none() {
-            return WatchEnd::Unexpected("no snapshot at its beginning");
+            return WatchEndReason::Unexpected("no snapshot at its beginning");
         }
 
         let position = item.position();
@@ -192,7 +192,7 @@ async fn follow_watch(
             Ok(WatchItemEffect::Staged) => replica.freshness.received(),
             Ok(WatchItemEffect::Behind(seen)) if Instant::now() >= deadline => {
                 let own = replica.content().revision();
-                return WatchEnd::Behind { seen, own, timeout };
+                return WatchEndReason::Behind { seen, own, timeout };
             }
             Ok(WatchItemEffect::Behind(_)) => continue,
             Err(end) => return end,
@@ -208,7 +208,7 @@ async fn follow_watch(
             lag_log.update(replica, now);
             if has_room_again(&replica.content(), overflow, now) {
                 *resume = None;
-                return WatchEnd::HasRoom;
+                return WatchEndReason::HasRoom;
             }
         }
     }
@@ -244,7 +244,7 @@ fn apply_item(
     replica: &Replica,
     staged: &mut Option<ReplicaContent>,
     item: WatchItem,
-) -> Result<WatchItemEffect, WatchEnd> {
+) -> Result<WatchItemEffect, WatchEndReason> {
     if item == WatchItem::SnapshotBegin {
         *staged = Some(replica.empty_content());
         return Ok(WatchItemEffect::Staged);
@@ -267,7 +267,9 @@ fn apply_item(
             install_snapshot(replica, snapshot, revision, at_ms)?;
             return Ok(WatchItemEffect::Progress);
         }
-        WatchItem::Deltas { .. } => return Err(WatchEnd::Unexpected("a change inside a snapshot")),
+        WatchItem::Deltas { .. } => {
+            return Err(WatchEndReason::Unexpected("a change inside a snapshot"));
+        }
         WatchItem::Heartbeat { .. } | WatchItem::SnapshotBegin => {}
     }
     *staged = Some(snapshot);
@@ -275,7 +277,7 @@ fn apply_item(
 }
 
 /// Applies an item that arrives outside a snapshot.
-fn apply_change(replica: &Replica, item: WatchItem) -> Result<WatchItemEffect, WatchEnd> {
+fn apply_change(replica: &Replica, item: WatchItem) -> Result<WatchItemEffect, WatchEndReason> {
     Ok(match item {
         WatchItem::Deltas {
             revision,
@@ -296,10 +298,10 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<WatchItemEffect, W
             revision, at_ms, ..
         } => advance(replica, revision, at_ms, |_| ()),
         WatchItem::SnapshotBegin | WatchItem::Snapshot(_) => {
-            return Err(WatchEnd::Unexpected("a piece outside a snapshot"));
+            return Err(WatchEndReason::Unexpected("a piece outside a snapshot"));
         }
         WatchItem::SnapshotEnd { .. } => {
-            return Err(WatchEnd::Unexpected("an end outside a snapshot"));
+            return Err(WatchEndReason::Unexpected("an end outside a snapshot"));
         }
     })
 }

@@ -11,13 +11,13 @@ use crate::replica::Replica;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(crate) struct LagLog {
+pub(crate) struct ReplicaLagLogger {
     is_behind: bool,
     unheard: usize,
     counted_at: Option<Instant>,
 }
 
-impl LagLog {
+impl ReplicaLagLogger {
     /// Call it when an item has been applied.
     pub(crate) fn update(&mut self, replica: &Replica, now: Instant) {
         if self

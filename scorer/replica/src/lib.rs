@@ -30,13 +30,13 @@ mod replica;
 mod replicas;
 mod settings;
 
-pub use content::{DeltaObserver, ReplicaContent, RevisionWentBack, RouteOnlyCounts};
+pub use content::{DeltaObserver, ReplicaContent, RevisionWentBack, RoutingInferredEntryCounts};
 pub use directory::{KnownPublisher, PublisherDirectory};
 pub use layouts::InexactLayoutReason;
 pub use questions::{
-    LearningQuestions, LinkAttempts, QuestionUpdates, QuestionsVersion, SpaceQuestionSummary,
-    UnlinkedPublisher,
+    LearningQuestions, LinkAttempts, NewestLearningQuestions, PublisherWithParkedBlocks,
+    QuestionsVersion, SpaceQuestionSummary,
 };
 pub use replica::Replica;
-pub use replicas::{Replicas, ReplicasError, StoreFreshness};
+pub use replicas::{CombinedReplicaFreshness, ReplicaListError, Replicas};
 pub use settings::FollowSettings;

@@ -11,7 +11,7 @@ use crate::directory::PublisherDirectory;
 
 impl ObservedIndex for ReplicaContent {
     fn view(&self) -> impl IndexView {
-        ContentView {
+        LazyReplicaReader {
             content: self,
             directory: OnceCell::new(),
         }
@@ -22,19 +22,19 @@ impl ObservedIndex for ReplicaContent {
     }
 }
 
-struct ContentView<'a> {
+struct LazyReplicaReader<'a> {
     content: &'a ReplicaContent,
     /// Most deltas do not need the lock.
     directory: OnceCell<RwLockReadGuard<'a, PublisherDirectory>>,
 }
 
-impl ContentView<'_> {
+impl LazyReplicaReader<'_> {
     fn directory(&self) -> &PublisherDirectory {
         self.directory.get_or_init(|| self.content.directory())
     }
 }
 
-impl IndexView for ContentView<'_> {
+impl IndexView for LazyReplicaReader<'_> {
     fn is_confirmed(&self, holder: Holder) -> bool {
         matches!(
             self.directory().holder(holder),

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use proto_model::linking::{HashScheme, PromptChain};
+use proto_model::linking::{HashScheme, PromptKeysAndHashes};
 use proto_model::{BlockKey, EngineHash, Extras, KeySpace, Profile, Publisher, Question};
 use tokio::time::Instant;
 
@@ -33,17 +33,17 @@ type QuestionId = (usize, EngineHash);
 #[derive(Debug, Default)]
 pub struct LearningQuestions {
     /// By slot. An entry outlasts its questions, and ends with the publisher.
-    publishers: HashMap<usize, PublisherLinkState>,
+    publishers: HashMap<usize, PublisherLearningQuestions>,
     /// Only those with open questions.
-    spaces: BTreeMap<Arc<KeySpace>, SpaceQuestions>,
+    spaces: BTreeMap<Arc<KeySpace>, KeySpaceLearningQuestions>,
     has_updates: bool,
 }
 
 #[derive(Debug)]
-struct PublisherLinkState {
+struct PublisherLearningQuestions {
     /// Its name in the store, whatever label it is listed under.
     name: Arc<Publisher>,
-    open: HashMap<EngineHash, OpenQuestion>,
+    open: HashMap<EngineHash, OpenLearningQuestion>,
     /// For blocks of one hash unit.
     scheme: Option<HashScheme>,
     /// The tokens that each of its hashes adds.
@@ -55,7 +55,7 @@ struct PublisherLinkState {
 }
 
 #[derive(Debug)]
-struct OpenQuestion {
+struct OpenLearningQuestion {
     space: Arc<KeySpace>,
     key: Option<BlockKey>,
     /// As in [`Question`].
@@ -67,12 +67,12 @@ struct OpenQuestion {
 }
 
 #[derive(Debug)]
-struct SpaceQuestions {
+struct KeySpaceLearningQuestions {
     by_hash: HashMap<EngineHash, Vec<QuestionId>>,
     by_key: HashMap<BlockKey, Vec<QuestionId>>,
     /// By the slot of each publisher that has a question here.
     attempts: HashMap<usize, LinkAttempts>,
-    updates: QuestionUpdates,
+    updates: NewestLearningQuestions,
     /// When the first answered question may be answered again.
     retry_at: Option<Instant>,
 }
@@ -100,7 +100,7 @@ pub struct QuestionsVersion {
 
 /// The newest questions of a key space.
 #[derive(Debug, Clone)]
-pub struct QuestionUpdates {
+pub struct NewestLearningQuestions {
     pub version: QuestionsVersion,
     /// The last changes, as far back as each was one new question.
     latest: VecDeque<(EngineHash, Option<BlockKey>)>,
@@ -110,7 +110,7 @@ pub struct QuestionUpdates {
 #[derive(Debug)]
 pub struct SpaceQuestionSummary {
     pub space: Arc<KeySpace>,
-    pub updates: QuestionUpdates,
+    pub updates: NewestLearningQuestions,
     /// The schemes of the publishers that have questions here.
     pub proven: Vec<HashScheme>,
     pub has_unproven: bool,
@@ -119,7 +119,7 @@ pub struct SpaceQuestionSummary {
 
 /// A publisher with parked blocks in a key space.
 #[derive(Debug)]
-pub struct UnlinkedPublisher {
+pub struct PublisherWithParkedBlocks {
     pub slot: usize,
     pub space: Arc<KeySpace>,
     pub attempts: LinkAttempts,
@@ -142,13 +142,13 @@ impl LearningQuestions {
         let of_space = self
             .spaces
             .entry(Arc::clone(&space))
-            .or_insert_with(SpaceQuestions::new);
+            .or_insert_with(KeySpaceLearningQuestions::new);
         of_space.add((slot, parent), key);
 
         let publisher = self
             .publishers
             .entry(slot)
-            .or_insert_with(|| PublisherLinkState {
+            .or_insert_with(|| PublisherLearningQuestions {
                 name: Arc::new(question.publisher.clone()),
                 open: HashMap::new(),
                 scheme: None,
@@ -156,7 +156,7 @@ impl LearningQuestions {
                 base_mismatch_at: None,
                 adapter_mismatch_at: None,
             });
-        let open = OpenQuestion {
+        let open = OpenLearningQuestion {
             space,
             key,
             blocks: question.blocks,
@@ -197,7 +197,7 @@ impl LearningQuestions {
         }
     }
 
-    fn unlist(&mut self, id: QuestionId, question: &OpenQuestion) {
+    fn unlist(&mut self, id: QuestionId, question: &OpenLearningQuestion) {
         if let Some(of_space) = self.spaces.get_mut(&question.space) {
             of_space.remove(id, question.key);
             if of_space.attempts.is_empty() {
@@ -250,7 +250,11 @@ impl LearningQuestions {
         found
     }
 
-    fn describe(&self, space: &Arc<KeySpace>, of_space: &SpaceQuestions) -> SpaceQuestionSummary {
+    fn describe(
+        &self,
+        space: &Arc<KeySpace>,
+        of_space: &KeySpaceLearningQuestions,
+    ) -> SpaceQuestionSummary {
         let mut asked = SpaceQuestionSummary {
             space: Arc::clone(space),
             updates: of_space.updates.clone(),
@@ -273,7 +277,7 @@ impl LearningQuestions {
     pub fn answer(
         &mut self,
         asked: &SpaceQuestionSummary,
-        chain: &PromptChain,
+        chain: &PromptKeysAndHashes,
         scheme: Option<&HashScheme>,
     ) -> Vec<(Arc<Publisher>, Range<usize>)> {
         let Some(of_space) = self.spaces.get_mut(&asked.space) else {
@@ -315,7 +319,7 @@ impl LearningQuestions {
     }
 
     /// The depth up to which a chain of keys has questions of publishers whose scheme is worth a search.
-    pub fn unproven_depth(&self, space: &KeySpace, keys: &PromptChain) -> Option<usize> {
+    pub fn unproven_depth(&self, space: &KeySpace, keys: &PromptKeysAndHashes) -> Option<usize> {
         let found = self.spaces.get(space)?.along(keys).into_iter();
         found
             .filter(|(_, (slot, _))| self.publishers[slot].is_worth_a_search(space))
@@ -327,7 +331,7 @@ impl LearningQuestions {
     pub fn note_mismatches(
         &mut self,
         asked: &SpaceQuestionSummary,
-        keys: &PromptChain,
+        keys: &PromptKeysAndHashes,
         depth: usize,
     ) {
         let Some(of_space) = self.spaces.get(&asked.space) else {
@@ -388,13 +392,13 @@ impl LearningQuestions {
         open.any(|question| question.answers >= times)
     }
 
-    pub fn unlinked(&self) -> Vec<UnlinkedPublisher> {
+    pub fn unlinked(&self) -> Vec<PublisherWithParkedBlocks> {
         let mut found = Vec::new();
         for (space, of_space) in &self.spaces {
             for (slot, attempts) in &of_space.attempts {
                 let publisher = &self.publishers[slot];
                 if attempts.keyless > 0 && space.anchor().is_none() {
-                    found.push(UnlinkedPublisher {
+                    found.push(PublisherWithParkedBlocks {
                         slot: *slot,
                         space: Arc::clone(space),
                         attempts: *attempts,
@@ -408,7 +412,7 @@ impl LearningQuestions {
     }
 }
 
-impl PublisherLinkState {
+impl PublisherLearningQuestions {
     fn scheme_in(&self, space: &KeySpace) -> Option<HashScheme> {
         Some(self.scheme.as_ref()?.with_unit(self.unit, space.block_size))
     }
@@ -422,7 +426,7 @@ impl PublisherLinkState {
     }
 }
 
-impl OpenQuestion {
+impl OpenLearningQuestion {
     /// Where the answer begins if the parent is at this depth.
     fn first_block(&self, depth: usize) -> usize {
         match self.blocks {
@@ -442,7 +446,7 @@ impl OpenQuestion {
     }
 }
 
-impl SpaceQuestions {
+impl KeySpaceLearningQuestions {
     fn new() -> Self {
         static SERIES: AtomicU64 = AtomicU64::new(1);
         let version = QuestionsVersion {
@@ -453,7 +457,7 @@ impl SpaceQuestions {
             by_hash: HashMap::new(),
             by_key: HashMap::new(),
             attempts: HashMap::new(),
-            updates: QuestionUpdates {
+            updates: NewestLearningQuestions {
                 version,
                 latest: VecDeque::new(),
             },
@@ -506,8 +510,8 @@ impl SpaceQuestions {
         }
     }
 
-    /// The questions about a chain's blocks, by ascending depth. See [`PromptChain::depth_of`].
-    fn along(&self, chain: &PromptChain) -> Vec<(usize, QuestionId)> {
+    /// The questions about a chain's blocks, by ascending depth. See [`PromptKeysAndHashes::depth_of`].
+    fn along(&self, chain: &PromptKeysAndHashes) -> Vec<(usize, QuestionId)> {
         if chain.hashes.is_empty() {
             listed_along(&self.by_key, &chain.keys)
         } else {
@@ -516,9 +520,9 @@ impl SpaceQuestions {
     }
 }
 
-impl QuestionUpdates {
+impl NewestLearningQuestions {
     /// Whether a chain that was searched at `searched` may answer a question of this version.
-    pub fn may_concern(&self, chain: &PromptChain, searched: QuestionsVersion) -> bool {
+    pub fn may_concern(&self, chain: &PromptKeysAndHashes, searched: QuestionsVersion) -> bool {
         let mut new = self.version.changes;
         if searched.series == self.version.series {
             new -= searched.changes;
@@ -606,7 +610,8 @@ mod tests {
         }
 
         let space = questions.spaces_of("m", None).remove(0);
-        let chain = PromptChain::new(vec![BlockKey(0); 3], (1..=3).map(EngineHash).collect());
+        let chain =
+            PromptKeysAndHashes::new(vec![BlockKey(0); 3], (1..=3).map(EngineHash).collect());
         let mut answer = || questions.answer(&space, &chain, Some(&HashScheme::Sglang));
         let depths: Vec<_> = answer().into_iter().map(|(_, blocks)| blocks.end).collect();
         assert_eq!(depths, [2; 1000]);

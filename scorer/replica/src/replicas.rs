@@ -33,7 +33,7 @@ pub struct Replicas {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReplicasError {
+pub enum ReplicaListError {
     #[error("no store to follow; name at least one")]
     None,
     #[error("{count} stores; a scorer follows at most {max}", max = limits::STORES)]
@@ -49,7 +49,7 @@ pub enum ReplicasError {
 
 /// The combined freshness of all replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoreFreshness {
+pub struct CombinedReplicaFreshness {
     /// The only store's revision. 0 with several stores, whose revisions are unrelated.
     pub revision: Revision,
     pub age_ms: u64,
@@ -74,10 +74,10 @@ impl Replicas {
         labels: &[Option<String>],
         limits: IndexLimits,
         settings: FollowSettings,
-    ) -> Result<Self, ReplicasError> {
+    ) -> Result<Self, ReplicaListError> {
         match labels.len() {
-            0 => return Err(ReplicasError::None),
-            count if count > limits::STORES => return Err(ReplicasError::TooMany { count }),
+            0 => return Err(ReplicaListError::None),
+            count if count > limits::STORES => return Err(ReplicaListError::TooMany { count }),
             _ => {}
         }
 
@@ -86,14 +86,14 @@ impl Replicas {
         for (share, label) in MemoryShare::of(limits, labels.len()).zip(labels) {
             let number = all.len() + 1;
             if let Some(label) = label {
-                let refused = |source| ReplicasError::Label { number, source };
+                let refused = |source| ReplicaListError::Label { number, source };
                 Endpoint::new(label, "any").map_err(refused)?;
             }
 
             let replica = Replica::numbered(number, label.clone(), share, settings);
             let name = replica.name().to_owned();
             if !names.insert(name.clone()) {
-                return Err(ReplicasError::SameName { name });
+                return Err(ReplicaListError::SameName { name });
             }
             all.push(replica);
         }
@@ -177,12 +177,12 @@ impl Replicas {
 
     /// The contents in the order of the stores, and their combined freshness. Each age is read before
     /// its content, because a newer snapshot may replace that in between.
-    pub fn read(&self) -> (Vec<Arc<ReplicaContent>>, StoreFreshness) {
+    pub fn read(&self) -> (Vec<Arc<ReplicaContent>>, CombinedReplicaFreshness) {
         if !self.are_several() {
             let age_ms = self.first().age_ms();
             let state = self.first().state();
             let content = self.first().content();
-            let freshness = StoreFreshness {
+            let freshness = CombinedReplicaFreshness {
                 revision: content.revision(),
                 age_ms,
                 state,
@@ -209,7 +209,7 @@ impl Replicas {
         let are_live = stores
             .iter()
             .all(|store| store.state() == ReplicaState::Live);
-        let freshness = StoreFreshness {
+        let freshness = CombinedReplicaFreshness {
             revision: Revision(0),
             age_ms: stores.iter().map(|store| store.age_ms).max().unwrap_or(0),
             state: if are_live {
@@ -227,7 +227,7 @@ impl Replicas {
 mod tests {
     use super::*;
 
-    fn new(labels: &[Option<&str>]) -> Result<Replicas, ReplicasError> {
+    fn new(labels: &[Option<&str>]) -> Result<Replicas, ReplicaListError> {
         let labels: Vec<_> = labels
             .iter()
             .map(|label| label.map(str::to_owned))
@@ -241,22 +241,22 @@ mod tests {
         let names: Vec<_> = replicas.iter().map(|replica| replica.name()).collect();
         assert_eq!(names, ["east", "store-2", "west"]);
 
-        let same = |name: &str| ReplicasError::SameName {
+        let same = |name: &str| ReplicaListError::SameName {
             name: name.to_owned(),
         };
         assert_eq!(new(&[Some("a"), Some("a")]).err(), Some(same("a")));
         assert_eq!(new(&[Some("store-2"), None]).err(), Some(same("store-2")));
 
-        assert_eq!(new(&[]).err(), Some(ReplicasError::None));
+        assert_eq!(new(&[]).err(), Some(ReplicaListError::None));
         assert!(matches!(
             new(&[None, Some("a/b")]),
-            Err(ReplicasError::Label { number: 2, .. })
+            Err(ReplicaListError::Label { number: 2, .. })
         ));
 
         let count = limits::STORES + 1;
         assert_eq!(
             new(&vec![None; count]).err(),
-            Some(ReplicasError::TooMany { count })
+            Some(ReplicaListError::TooMany { count })
         );
     }
 

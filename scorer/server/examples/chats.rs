@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter};
 use proto_model::{
-    Batch, Change, Command, ContentChain, EngineHash, EventsCommand, Extras, KeySpace, LocalHash,
-    Medium, Message, Profile, Publisher, Rank, Revision, StoredBlock, Timestamp,
+    Batch, Change, Command, ContentChainHasher, EngineHash, EventsCommand, Extras, KeySpace,
+    LocalHash, Medium, Message, Profile, Publisher, Rank, Revision, StoredBlock, Timestamp,
 };
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -28,8 +28,8 @@ use scorer_prompt::{
     ServingSettings,
 };
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
-    Replica, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
+    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptScorer,
+    PromptTokenizers, Replica, Scorer, ScorerMetrics, ScorerSettings, Weights, http_routes,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -200,7 +200,7 @@ impl Fleet {
     /// Has an endpoint announce the blocks of a prompt.
     async fn publish(&mut self, tokens: &[u32]) {
         let space = space();
-        let (mut chain, scope) = (ContentChain::root(), space.scope().0);
+        let (mut chain, scope) = (ContentChainHasher::root(), space.scope().0);
         let blocks = tokens.chunks_exact(BLOCK as usize).map(|block| {
             let local = LocalHash::of(block, &[]);
             let hash = EngineHash(chain.push(local) ^ scope);
@@ -265,7 +265,7 @@ async fn start(directory: &Path) -> (Fleet, Client) {
     let library = ModelLibrary::new(models.with_sources(LibrarySettings::default()));
     let prompts = PromptTokenizers::new(Arc::new(library), RequestLimits::default());
     let catalog = Arc::new(ModelCatalog::new(models));
-    let scoring = Scoring::new(Arc::clone(&replica), catalog, prompts, Weights::default());
+    let scoring = PromptScorer::new(Arc::clone(&replica), catalog, prompts, Weights::default());
     let scorer = Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default());
     let routes = http_routes(scorer, InstanceNames::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")

@@ -31,11 +31,11 @@ use crate::error::OverloadCause;
 use crate::metrics::ScorerMetrics;
 use crate::settings::ScorerSettings;
 pub(crate) use body::BodyFraming;
-use body::ReadBody;
+use body::BufferedRequestBody;
 use bytes::ByteLimit;
 pub(crate) use bytes::Reservation;
 pub(crate) use queue::QueryArrival;
-use queue::{FairQueryQueue, PendingPermit, ThreadPermit};
+use queue::{PendingPermit, SizeFairQueryQueue, ThreadPermit};
 
 /// A longer text is a large prompt. This is about 50,000 tokens, or a few milliseconds of tokenizing.
 pub(crate) const INLINE_BYTES: usize = 256 << 10;
@@ -52,21 +52,21 @@ thread_local! {
 }
 
 #[derive(Debug)]
-pub(crate) struct Admission {
-    queries: Arc<FairQueryQueue>,
-    large_prompts: Arc<FairQueryQueue>,
+pub(crate) struct QueryAdmissionControl {
+    queries: Arc<SizeFairQueryQueue>,
+    large_prompts: Arc<SizeFairQueryQueue>,
     read_ahead: Arc<ByteLimit>,
     message_bytes_max: usize,
 }
 
-impl Admission {
+impl QueryAdmissionControl {
     pub(crate) fn new(settings: &ScorerSettings, metrics: &ScorerMetrics) -> Self {
         let tokenizing = match settings.tokenizing {
             0 => settings.cores,
             given => given,
         };
         let bytes_max = QUEUE_BYTES_MAX.min(common_server::memory::share(8));
-        let queue = |slots| FairQueryQueue::new(slots, bytes_max, metrics.queue_wait.clone());
+        let queue = |slots| SizeFairQueryQueue::new(slots, bytes_max, metrics.queue_wait.clone());
 
         Self {
             queries: queue(settings.cores),
@@ -87,7 +87,7 @@ impl Admission {
     ) -> Result<F::Output, OverloadCause> {
         let (mut head, body) = request.into_parts();
         let read = body::read(body, framing, self.message_bytes_max, &self.queries.bytes);
-        let ReadBody { body, reservation } = read.await?;
+        let BufferedRequestBody { body, reservation } = read.await?;
 
         // The clock starts here, because a slow upload is no sign of overload.
         let arrival = QueryArrival::now(timeout);

@@ -19,14 +19,15 @@ use crate::trust::EngineTrust;
 use crate::view::IndexReadView;
 
 pub(crate) fn read_replicas(scrape: &mut Scrape, replicas: &Replicas) {
-    let samples = ReplicaSamples(replicas.iter().map(ReplicaSample::of).collect());
+    let samples =
+        ReplicaMetricsSnapshots(replicas.iter().map(ReplicaMetricsSnapshot::of).collect());
     samples.read_following(scrape);
     samples.read_content(scrape);
 }
 
-struct ReplicaSamples(Vec<ReplicaSample>);
+struct ReplicaMetricsSnapshots(Vec<ReplicaMetricsSnapshot>);
 
-struct ReplicaSample {
+struct ReplicaMetricsSnapshot {
     replica: Arc<Replica>,
     revision: u64,
     publishers: u64,
@@ -36,7 +37,7 @@ struct ReplicaSample {
     index: IndexStats,
 }
 
-impl ReplicaSample {
+impl ReplicaMetricsSnapshot {
     fn of(replica: &Arc<Replica>) -> Self {
         let content = replica.content();
         let directory = content.directory();
@@ -62,7 +63,7 @@ impl ReplicaSample {
     }
 }
 
-impl ReplicaSamples {
+impl ReplicaMetricsSnapshots {
     fn read_following(&self, scrape: &mut Scrape) {
         self.by_store(
             scrape.gauges(
@@ -181,7 +182,11 @@ impl ReplicaSamples {
     }
 
     /// With several stores, each series has the label `cluster`, which is the store's name.
-    fn by_store(&self, metric: &mut ScrapedMetric, value: fn(&ReplicaSample) -> ScrapedValue) {
+    fn by_store(
+        &self,
+        metric: &mut ScrapedMetric,
+        value: fn(&ReplicaMetricsSnapshot) -> ScrapedValue,
+    ) {
         if let [only] = &self.0[..] {
             return metric.add(&[], value(only));
         }

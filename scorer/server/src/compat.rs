@@ -3,5 +3,5 @@
 mod older_pickers;
 mod readings;
 
-pub(crate) use older_pickers::OlderPickers;
-pub(crate) use readings::ReadingRelay;
+pub(crate) use older_pickers::OlderPickerSeenFlag;
+pub(crate) use readings::EngineMetricsRelay;

@@ -7,6 +7,6 @@ mod compare;
 mod publishers;
 mod selection;
 
-pub(crate) use asking::{EngineQuery, EngineTokenizeReason, EngineTokenizer};
-pub(crate) use budget::EngineBudget;
+pub(crate) use asking::{EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer};
+pub(crate) use budget::TokenizeConcurrencyLimits;
 pub(crate) use compare::compare_tokens;

@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use common_server::admin::Readiness;
-use common_server::failed_calls::FailedCalls;
-use common_server::guard::RequestTimeout;
+use common_server::failed_calls::FailedCallCounters;
+use common_server::guard::RequestTimeoutLayer;
 use common_server::listener::ListenerSettings;
 use common_server::port::BoundPort;
 use futures::FutureExt;
@@ -55,7 +55,7 @@ use service::GrpcService;
 use sgl_router::SglRouterService;
 
 pub use self::extra_services::ExtraServices;
-pub use self::failures::GrpcError;
+pub use self::failures::GrpcSetupError;
 pub(crate) use self::failures::failed;
 pub use self::settings::GrpcSettings;
 
@@ -84,12 +84,12 @@ pub fn serve(
     extra_services: ExtraServices,
     settings: GrpcSettings,
     stop: CancellationToken,
-) -> BoxFuture<'static, Result<(), GrpcError>> {
+) -> BoxFuture<'static, Result<(), GrpcSetupError>> {
     Box::pin(async move {
         let replicas = scorer.scoring().replicas().iter().len();
         if stores.len() != replicas {
             let stores = stores.len();
-            return Err(GrpcError::Stores { stores, replicas });
+            return Err(GrpcSetupError::Stores { stores, replicas });
         }
 
         let names = [&SERVICES[..], &extra_services.names].concat();
@@ -139,9 +139,9 @@ pub fn serve_sgl_router(
     port: BoundPort,
     scorer: &Arc<Scorer>,
     readiness: Readiness,
-    failed_calls: FailedCalls,
+    failed_calls: FailedCallCounters,
     stop: CancellationToken,
-) -> BoxFuture<'static, Result<(), GrpcError>> {
+) -> BoxFuture<'static, Result<(), GrpcSetupError>> {
     let settings = GrpcSettings::default();
     let names = vec![kv_indexer_server::SERVICE_NAME];
     let metrics = scorer.metrics().clone();
@@ -196,7 +196,7 @@ fn add_services(
     let settings = service.scorer.settings();
     let max_bytes = settings.message_bytes();
 
-    let timeout = RequestTimeout {
+    let timeout = RequestTimeoutLayer {
         limit: settings.deadline.saturating_add(arrival),
         refusal: |limit| failed(timed_out(limit)),
     };
@@ -237,7 +237,7 @@ fn add_sgl_router(
     scorer: &Arc<Scorer>,
     arrival: Duration,
 ) -> tonic::service::Routes {
-    let timeout = RequestTimeout {
+    let timeout = RequestTimeoutLayer {
         limit: scorer.settings().deadline.saturating_add(arrival),
         refusal: |limit| failed(timed_out(limit)),
     };

@@ -114,7 +114,7 @@ fn lora_bytes(lora: Option<&Lora>) -> usize {
 
 /// How likely it is that the prompts will be needed to answer a store's learning question.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum LearningPromptNeed {
+pub(crate) enum PromptDemandLevel {
     /// Nothing links blocks in this process.
     #[default]
     Never,
@@ -134,7 +134,7 @@ pub(crate) struct ScoredPromptInbox {
 
 #[derive(Default)]
 struct PromptQueue {
-    demand: LearningPromptNeed,
+    demand: PromptDemandLevel,
     /// Oldest first, each with the time of its query.
     prompts: VecDeque<(Instant, SeenPrompt)>,
     bytes: usize,
@@ -156,13 +156,13 @@ impl ScoredPromptInbox {
         let mut queue = self.queue.lock();
         let demand = queue.demand;
         let (prompts_max, bytes_max) = match demand {
-            LearningPromptNeed::Never => return,
-            LearningPromptNeed::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
-            LearningPromptNeed::Expected | LearningPromptNeed::Open => (PROMPTS_MAX, BYTES_MAX),
+            PromptDemandLevel::Never => return,
+            PromptDemandLevel::Unlikely => (IDLE_PROMPTS_MAX, IDLE_BYTES_MAX),
+            PromptDemandLevel::Expected | PromptDemandLevel::Open => (PROMPTS_MAX, BYTES_MAX),
         };
         let count_dropped = || {
             self.dropped_early
-                .inc_by((demand == LearningPromptNeed::Open).into())
+                .inc_by((demand == PromptDemandLevel::Open).into())
         };
         if bytes > bytes_max {
             count_dropped();
@@ -180,12 +180,12 @@ impl ScoredPromptInbox {
         drop(queue);
         drop(evicted);
 
-        if demand == LearningPromptNeed::Open {
+        if demand == PromptDemandLevel::Open {
             self.filled.notify_one();
         }
     }
 
-    pub(crate) fn set_demand(&self, demand: LearningPromptNeed) {
+    pub(crate) fn set_demand(&self, demand: PromptDemandLevel) {
         self.queue.lock().demand = demand;
     }
 
@@ -267,11 +267,11 @@ mod tests {
     async fn inbox_limits_prompts_by_count_size_and_age() {
         let inbox = ScoredPromptInbox::default();
         for (demand, count, bytes, kept) in [
-            (LearningPromptNeed::Never, 1, 4, 0),
-            (LearningPromptNeed::Unlikely, 1000, 4, IDLE_PROMPTS_MAX),
-            (LearningPromptNeed::Unlikely, 5, IDLE_BYTES_MAX / 2, 2),
-            (LearningPromptNeed::Unlikely, 1, IDLE_BYTES_MAX * 2, 0),
-            (LearningPromptNeed::Expected, 1000, 4, PROMPTS_MAX),
+            (PromptDemandLevel::Never, 1, 4, 0),
+            (PromptDemandLevel::Unlikely, 1000, 4, IDLE_PROMPTS_MAX),
+            (PromptDemandLevel::Unlikely, 5, IDLE_BYTES_MAX / 2, 2),
+            (PromptDemandLevel::Unlikely, 1, IDLE_BYTES_MAX * 2, 0),
+            (PromptDemandLevel::Expected, 1000, 4, PROMPTS_MAX),
         ] {
             inbox.set_demand(demand);
             fill(&inbox, count, bytes);
@@ -279,7 +279,7 @@ mod tests {
         }
 
         assert_eq!(inbox.dropped_early.get(), 0);
-        inbox.set_demand(LearningPromptNeed::Open);
+        inbox.set_demand(PromptDemandLevel::Open);
         fill(&inbox, PROMPTS_MAX + 7, 4);
         assert_eq!(inbox.dropped_early.get(), 7);
 

@@ -74,7 +74,9 @@ pub use engines::{
     AdapterPaths, Engines, OTHER_HITS, PoolMembership, Probe, TokenizeError, adapter_paths,
 };
 pub use error::{OverloadCause, ScoreError};
-pub use grpc::{ExtraServices, GrpcError, GrpcSettings, serve as serve_grpc, serve_sgl_router};
+pub use grpc::{
+    ExtraServices, GrpcSettings, GrpcSetupError, serve as serve_grpc, serve_sgl_router,
+};
 pub use http::{InstanceNames, json, record_route, routes as http_routes};
 pub use linking::link_blocks;
 pub use listing::{index_listing, stats as index_stats};
@@ -83,22 +85,22 @@ pub use models::{
     ModelCatalog, ModelSettings, Models, ModelsSettings, PromptTokenizers, PromptsError,
 };
 pub use peers::{
-    GatewaySource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleDensity, SampleFailure,
-    SampleSource, ScorerSource, SilentAndDepartedEngines, follow_peer,
+    GatewaySampleSource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleDensity,
+    SampleFailure, SampleSource, ScorerSampleSource, SilentAndDepartedEngines, follow_peer,
 };
 pub use query_totals::QueryTotals;
 pub use routes::{RouteWriterTask, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;
 pub use scorer_replica::{
-    FollowSettings, KnownPublisher, PublisherDirectory, Replica, ReplicaContent, Replicas,
-    ReplicasError, RevisionWentBack,
+    FollowSettings, KnownPublisher, PublisherDirectory, Replica, ReplicaContent, ReplicaListError,
+    Replicas, RevisionWentBack,
 };
-pub use scoring::{KeyCache, KeyCacheStats, ScoreOutcome, ScoredEndpoint, Scoring};
+pub use scoring::{KeyCache, KeyCacheStats, PromptScorer, ScoredEndpoint, UnencodedScoreResponse};
 pub use settings::{
     EngineSettings, PeerScorerSettings, ScorerSettings, SglRouterSettings, SharedTierSettings,
     Weights,
 };
-pub use silence::{CacheCounters, CacheReading, SilenceCheck};
+pub use silence::{CacheCounters, EngineCacheCounterSample, SilenceCheck};
 pub use sweeping::sweep_stale_entries;
 pub use unleased::report_unleased;

@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use crate::inbox::{LearningPromptNeed, ScoredPromptInbox};
+use crate::inbox::{PromptDemandLevel, ScoredPromptInbox};
 use crate::metrics::ScorerMetrics;
 use crate::resolve::ModelNameResolver;
 use crate::routes::Routes;
@@ -49,7 +49,7 @@ const ANSWER_KIB_MIN: usize = 2;
 /// Links blocks until the future is dropped.
 pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, ()> {
     let inbox = Arc::clone(&scorer.scoring().inbox);
-    inbox.set_demand(LearningPromptNeed::Unlikely);
+    inbox.set_demand(PromptDemandLevel::Unlikely);
 
     let replicas = scorer.scoring().replicas().iter();
     let linker = OrphanBlockLinker {
@@ -105,7 +105,7 @@ impl OrphanBlockLinker {
 
             let demand = self.demand();
             self.inbox.set_demand(demand);
-            if demand == LearningPromptNeed::Open {
+            if demand == PromptDemandLevel::Open {
                 // New prompts and questions must not wake a search that has no time left.
                 let pause = self.search.lock().pause();
                 if !pause.is_zero() {
@@ -135,15 +135,15 @@ impl OrphanBlockLinker {
             .set(findings::examine(&self.resolver.engines, failures));
     }
 
-    fn demand(&mut self) -> LearningPromptNeed {
+    fn demand(&mut self) -> PromptDemandLevel {
         let mut replicas = self.resolver.replicas.iter();
         if replicas.any(|replica| !replica.content().questions().is_empty()) {
             self.asked_at = Some(Instant::now());
-            LearningPromptNeed::Open
+            PromptDemandLevel::Open
         } else if self.asked_at.is_some_and(|at| at.elapsed() < EXPECTED_FOR) {
-            LearningPromptNeed::Expected
+            PromptDemandLevel::Expected
         } else {
-            LearningPromptNeed::Unlikely
+            PromptDemandLevel::Unlikely
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use common_server::failed_calls::{CallKind, FailedCalls, note_counted};
+use common_server::failed_calls::{CallKind, FailedCallCounters, note_counted};
 use common_server::http::error_code;
 use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
@@ -149,7 +149,7 @@ impl Default for ScorerMetrics {
 
 impl ScorerMetrics {
     /// Also counts the queries and routes that fail outside the scorer, in any layer of a port.
-    pub fn count_failures_of(&self, calls: &FailedCalls) {
+    pub fn count_failures_of(&self, calls: &FailedCallCounters) {
         for (path, rpc) in QUERY_PATHS {
             let metrics = self.clone();
             let count = move |status, elapsed| metrics.failed(rpc, status, elapsed);

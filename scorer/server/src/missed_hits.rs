@@ -8,7 +8,7 @@ use proto_model::{BlockKey, Source};
 use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
-use crate::upper_bound::UpperBoundEngines;
+use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
 
 /// A picker reports a request's end within this time.
@@ -50,7 +50,7 @@ pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decis
     let bounds = target
         .ok()
         .map(|target| target.model_at(&resolver.engines, computing))
-        .and_then(|model| UpperBoundEngines::of(&resolver.engines, &model));
+        .and_then(|model| UpperBoundScoreCheck::of(&resolver.engines, &model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
 }
 

@@ -20,8 +20,8 @@ pub use density::SampleDensity;
 pub use sampler::{KeySampler, SilentAndDepartedEngines};
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
-    GatewaySource, PeerGateways, SampleFailure, SampleSource, ScorerSource, follow_peer,
+    GatewaySampleSource, PeerGateways, SampleFailure, SampleSource, ScorerSampleSource, follow_peer,
 };
 
 pub(crate) use key_sample::KEYS_MAX;
-pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds, WantedModel};
+pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds, QueriedModelNames};

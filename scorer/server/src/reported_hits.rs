@@ -19,7 +19,7 @@ use scorer_replica::Replicas;
 
 use crate::engines::{APIS, HitDifference, RenderingId};
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
-use crate::upper_bound::UpperBoundEngines;
+use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
 
 /// How long events may take after a request has ended.
@@ -147,7 +147,7 @@ impl HitComparison {
         let is_conclusive = match verdict {
             HitVersusPrediction::Same => true,
             HitVersusPrediction::Shorter => {
-                let bounds = UpperBoundEngines::of(&resolver.engines, &model);
+                let bounds = UpperBoundScoreCheck::of(&resolver.engines, &model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
             HitVersusPrediction::Longer(_) => {

@@ -22,7 +22,7 @@ use common_live::DrainStore;
 use common_server::http::error_code;
 use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
-use proto_api::{Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteClaim, limits};
+use proto_api::{Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteKindWithLimit, limits};
 use proto_model::{Ancestry, Batch, Command, Revision, RouteKind, RouteRecorded, Timestamp};
 use scorer_replica::{Replica, Replicas};
 use tokio::time::{Instant, sleep, timeout};
@@ -32,8 +32,8 @@ use crate::drains::Drains;
 use crate::metrics::{REMOVAL, RouteMetrics, UNKNOWN_ROUTE};
 use crate::scorer::Scorer;
 use error::RouteError;
-use names::NamedEndpoint;
-use queue::{FairQueryQueue, QueueWorker};
+use names::EndpointDirectoryLookup;
+use queue::{QueueWorker, StoreCommandQueue};
 
 /// Records routes. Shared by all front ends.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub struct Routes {
     /// The cluster of requests that name none.
     cluster: String,
     /// In the order of the replicas; empty if routes are refused.
-    queues: Vec<FairQueryQueue>,
+    queues: Vec<StoreCommandQueue>,
     /// Likewise.
     writers: StoreWriters,
     deadline: Duration,
@@ -212,15 +212,15 @@ impl Routes {
         let publisher = {
             let content = replica.content();
             let directory = content.directory();
-            NamedEndpoint::new(&directory, replica, &self.cluster, &route.endpoint)?
+            EndpointDirectoryLookup::new(&directory, replica, &self.cluster, &route.endpoint)?
                 .publisher(route.rank)
         };
 
         let (kind, lifetime, capacity) = match route.claim {
-            RouteClaim::Speculative { lifetime } => {
+            RouteKindWithLimit::Speculative { lifetime } => {
                 (RouteKind::Speculative, lifetime, limits::ROUTE_CAPACITY)
             }
-            RouteClaim::Estimated { capacity } => {
+            RouteKindWithLimit::Estimated { capacity } => {
                 let lifetime = self.estimated_lifetime;
                 (RouteKind::Estimated, lifetime, capacity.max(CAPACITY_MIN))
             }
@@ -250,7 +250,12 @@ impl Routes {
             let (replica, queue) = self.store(store)?;
             let content = replica.content();
             let directory = content.directory();
-            let named = NamedEndpoint::new(&directory, replica, &self.cluster, &removed.endpoint)?;
+            let named = EndpointDirectoryLookup::new(
+                &directory,
+                replica,
+                &self.cluster,
+                &removed.endpoint,
+            )?;
             for endpoint in named.endpoints(removed.rank) {
                 endpoints.push((queue, endpoint));
             }
@@ -279,7 +284,7 @@ impl Routes {
     }
 
     /// The replica and the queue of the store at this position.
-    fn store(&self, store: usize) -> Result<(&Replica, &FairQueryQueue), RouteError> {
+    fn store(&self, store: usize) -> Result<(&Replica, &StoreCommandQueue), RouteError> {
         let mut stores = self.replicas.iter().zip(&self.queues);
         let (replica, queue) = stores.nth(store).ok_or(RouteError::Refusing)?;
         Ok((replica, queue))

@@ -22,11 +22,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admission::{Admission, INLINE_BYTES, QueryArrival};
+use crate::admission::{INLINE_BYTES, QueryAdmissionControl, QueryArrival};
 use crate::collectors;
-use crate::compat::ReadingRelay;
+use crate::compat::EngineMetricsRelay;
 use crate::engine_tokens::{
-    EngineBudget, EngineQuery, EngineTokenizeReason, EngineTokenizer, compare_tokens,
+    EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer, TokenizeConcurrencyLimits,
+    compare_tokens,
 };
 use crate::engines::{Engines, Rendering, follow_engines};
 use crate::error::{OverloadCause, ScoreError};
@@ -36,7 +37,9 @@ use crate::models::{Models, PromptsError};
 use crate::peers::{KEYS_MAX, KeySampler, SampleDensity};
 use crate::reported_hits::check_hits;
 use crate::resolve::ResolvedModelNames;
-use crate::scoring::{ScoreOutcome, ScoredEndpoint, Scoring, merge_renderings, renderings_for};
+use crate::scoring::{
+    PromptScorer, ScoredEndpoint, UnencodedScoreResponse, merge_renderings, renderings_for,
+};
 use crate::settings::ScorerSettings;
 use crate::view::IndexReadView;
 
@@ -52,12 +55,12 @@ const LOADING_TICK: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub struct Scorer {
-    scoring: Arc<Scoring>,
+    scoring: Arc<PromptScorer>,
     settings: ScorerSettings,
     in_flight: Semaphore,
     engine_tokenizer: Arc<EngineTokenizer>,
-    engine_budget: EngineBudget,
-    admission: Admission,
+    engine_budget: TokenizeConcurrencyLimits,
+    admission: QueryAdmissionControl,
     streams: Arc<Semaphore>,
     draining: CancellationToken,
     decisions: Decisions,
@@ -67,7 +70,7 @@ pub struct Scorer {
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
     hub: Arc<LiveViewHub>,
-    readings: ReadingRelay,
+    readings: EngineMetricsRelay,
     metrics: ScorerMetrics,
 }
 
@@ -98,7 +101,11 @@ fn hub_of(scorer: Weak<Scorer>) -> Arc<LiveViewHub> {
 }
 
 impl Scorer {
-    pub fn new(scoring: Scoring, settings: ScorerSettings, metrics: ScorerMetrics) -> Arc<Self> {
+    pub fn new(
+        scoring: PromptScorer,
+        settings: ScorerSettings,
+        metrics: ScorerMetrics,
+    ) -> Arc<Self> {
         let engine_tokenizer = EngineTokenizer::new(
             Arc::clone(&scoring.resolver),
             Arc::clone(&scoring.inbox),
@@ -116,19 +123,19 @@ impl Scorer {
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
             engine_tokenizer: Arc::new(engine_tokenizer),
-            engine_budget: EngineBudget::new(settings.in_flight),
-            admission: Admission::new(&settings, &metrics),
+            engine_budget: TokenizeConcurrencyLimits::new(settings.in_flight),
+            admission: QueryAdmissionControl::new(&settings, &metrics),
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
             counter: OnceLock::new(),
-            readings: ReadingRelay::default(),
+            readings: EngineMetricsRelay::default(),
             settings,
             metrics,
         })
     }
 
-    pub fn scoring(&self) -> &Scoring {
+    pub fn scoring(&self) -> &PromptScorer {
         &self.scoring
     }
 
@@ -140,7 +147,7 @@ impl Scorer {
         self.scoring.engines()
     }
 
-    pub(crate) fn admission(&self) -> &Admission {
+    pub(crate) fn admission(&self) -> &QueryAdmissionControl {
         &self.admission
     }
 
@@ -183,7 +190,7 @@ impl Scorer {
         })
     }
 
-    fn count_answer(&self, rpc: Rpc, outcome: &ScoreOutcome, elapsed: Duration) {
+    fn count_answer(&self, rpc: Rpc, outcome: &UnencodedScoreResponse, elapsed: Duration) {
         let answer = &outcome.answer;
         let own = outcome
             .scored_endpoints
@@ -262,7 +269,7 @@ impl Scorer {
         });
     }
 
-    pub(crate) fn readings(&self) -> &ReadingRelay {
+    pub(crate) fn readings(&self) -> &EngineMetricsRelay {
         &self.readings
     }
 
@@ -344,7 +351,7 @@ impl Scorer {
         rpc: Rpc,
         query: Result<ScoreQuery, ScoreError>,
         timeout: Option<Duration>,
-    ) -> BoxFuture<'_, Result<ScoreOutcome, Failure>> {
+    ) -> BoxFuture<'_, Result<UnencodedScoreResponse, Failure>> {
         self.score_arrived(rpc, query, QueryArrival::now(timeout), None)
     }
 
@@ -356,7 +363,7 @@ impl Scorer {
         query: Result<ScoreQuery, ScoreError>,
         arrival: QueryArrival,
         stream_waits: Option<&'a LongWaitLimiter>,
-    ) -> BoxFuture<'a, Result<ScoreOutcome, Failure>> {
+    ) -> BoxFuture<'a, Result<UnencodedScoreResponse, Failure>> {
         Box::pin(async move {
             let start = arrival.time;
             let max_timeout = self.settings.deadline;
@@ -407,7 +414,7 @@ impl Scorer {
         &self,
         mut query: ScoreQuery,
         limits: WaitLimits<'_>,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         self.check_size(&query.input)?;
         let busy = |_| ScoreError::Busy {
             what: "queries",
@@ -471,8 +478,8 @@ impl Scorer {
     fn with_text_keys(
         &self,
         query: &ScoreQuery,
-        by_tokens: Result<ScoreOutcome, ScoreError>,
-    ) -> Result<ScoreOutcome, ScoreError> {
+        by_tokens: Result<UnencodedScoreResponse, ScoreError>,
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let Some(keys) = &query.text_keys else {
             return by_tokens;
         };
@@ -482,7 +489,7 @@ impl Scorer {
             keys.first()
                 .is_some_and(|key| self.scoring.has_route_from(*key))
         };
-        let may_lack_events = |outcome: &ScoreOutcome| {
+        let may_lack_events = |outcome: &UnencodedScoreResponse| {
             !outcome.answer.unknown_candidates.is_empty()
                 || outcome
                     .scored_endpoints
@@ -521,7 +528,7 @@ impl Scorer {
         limits: WaitLimits<'_>,
         is_compared: bool,
         wants_token_ids: bool,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         // A text whose tokenizer is loaded and right needs no second try, and so no copy.
         if matches!(input, Input::Text(_))
             && self.models().is_loaded(&query.model)
@@ -557,7 +564,7 @@ impl Scorer {
         let need =
             EngineTokenizeReason::of(self.engines(), query, rendering, input.kind(), &result);
         let engine_query = need.and_then(|need| {
-            EngineQuery::new(&self.engine_tokenizer, query, rendering, &input, need)
+            EngineTokenizeJob::new(&self.engine_tokenizer, query, rendering, &input, need)
         });
         let Some(engine_query) = engine_query else {
             return result;
@@ -583,9 +590,9 @@ impl Scorer {
         query: &Arc<ScoreQuery>,
         rendering: Option<&Rendering>,
         input: Input,
-        engine_query: Arc<EngineQuery>,
+        engine_query: Arc<EngineTokenizeJob>,
         max_wait: Duration,
-    ) -> Option<Result<ScoreOutcome, ScoreError>> {
+    ) -> Option<Result<UnencodedScoreResponse, ScoreError>> {
         let api = input.kind();
         let large_bytes = large_bytes(&input);
         let prompt = engine_query
@@ -608,7 +615,7 @@ impl Scorer {
     /// model was not loading, or too many queries wait.
     async fn wait_for_model(
         &self,
-        result: &Result<ScoreOutcome, ScoreError>,
+        result: &Result<UnencodedScoreResponse, ScoreError>,
         limits: WaitLimits<'_>,
     ) -> bool {
         let Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error })) = result else {
@@ -637,7 +644,7 @@ impl Scorer {
         rendering: Option<&Rendering>,
         input: Input,
         limits: WaitLimits<'_>,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let scored = self.run(
             query,
             rendering,
@@ -656,9 +663,13 @@ impl Scorer {
         large_bytes: Option<usize>,
         timeout: Option<Duration>,
         score: F,
-    ) -> Result<ScoreOutcome, ScoreError>
+    ) -> Result<UnencodedScoreResponse, ScoreError>
     where
-        F: FnOnce(&Scoring, &ScoreQuery, Option<&Rendering>) -> Result<ScoreOutcome, ScoreError>
+        F: FnOnce(
+                &PromptScorer,
+                &ScoreQuery,
+                Option<&Rendering>,
+            ) -> Result<UnencodedScoreResponse, ScoreError>
             + Send
             + 'static,
     {
@@ -698,7 +709,7 @@ impl Scorer {
 
 /// Whether the prompt's tokens are unknown, wholly or from its first multimodal item on, and
 /// another try would not help. An incomplete index needs the estimate too.
-fn needs_estimate(result: &Result<ScoreOutcome, ScoreError>) -> bool {
+fn needs_estimate(result: &Result<UnencodedScoreResponse, ScoreError>) -> bool {
     match result {
         Ok(outcome) => {
             outcome.answer.prompt_extent() == PromptExtent::UntilMedia
@@ -713,7 +724,7 @@ fn needs_estimate(result: &Result<ScoreOutcome, ScoreError>) -> bool {
 }
 
 /// Whether the answer is about endpoints, and none of them has published an event.
-fn has_no_events(outcome: &ScoreOutcome) -> bool {
+fn has_no_events(outcome: &UnencodedScoreResponse) -> bool {
     let has_endpoints =
         !outcome.scored_endpoints.is_empty() || !outcome.answer.unknown_candidates.is_empty();
     has_endpoints
@@ -726,9 +737,9 @@ fn has_no_events(outcome: &ScoreOutcome) -> bool {
 /// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes
 /// its place and says why.
 fn with_fallback(
-    by_tokens: Result<ScoreOutcome, ScoreError>,
-    by_text: Result<ScoreOutcome, ScoreError>,
-) -> Result<ScoreOutcome, ScoreError> {
+    by_tokens: Result<UnencodedScoreResponse, ScoreError>,
+    by_text: Result<UnencodedScoreResponse, ScoreError>,
+) -> Result<UnencodedScoreResponse, ScoreError> {
     match by_tokens {
         Ok(mut outcome) => {
             if let Ok(by_text) = by_text {

@@ -19,10 +19,10 @@ mod mixed_pool;
 mod peers;
 mod tiers;
 
-pub use answer::{ScoreOutcome, ScoredEndpoint};
+pub use answer::{ScoredEndpoint, UnencodedScoreResponse};
 pub use keys::{KeyCache, KeyCacheStats};
 
-pub(crate) use answer::SharedAddresses;
+pub(crate) use answer::AddressesInSeveralClusters;
 pub(crate) use keys::fill_from_keys;
 pub(crate) use mixed_pool::{merge_renderings, renderings_for};
 
@@ -43,12 +43,12 @@ use crate::peers::PeerSamples;
 use crate::prepare::prepare;
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
-use crate::trust::TrustInputs;
+use crate::trust::EngineTrustEvidence;
 use crate::view::{IndexReadView, Warnings};
-use answer::{BlockFormat, ScoreBasis, ScoreListBuilder, score_matches};
+use answer::{BlockFormat, ScoreListBuilder, WeightsAndPromptLength, score_matches};
 use estimate::Estimator;
-use keys::{BlockKeyInputs, KeyPlan, RouteKeyLists};
-use lookup::{BestHolders, CacheMissTracer, HolderMatch, IndexQuery};
+use keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
+use lookup::{BestHolderSelector, CacheMissTracer, HolderMatch, IndexQuery};
 use peers::PeerLookup;
 use tiers::{SharedTier, TierLookup};
 
@@ -60,7 +60,7 @@ const FIRST_TOKENS: usize = 256;
 const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
-pub struct Scoring {
+pub struct PromptScorer {
     pub(crate) resolver: Arc<ModelNameResolver>,
     /// Gets every prompt, for linking.
     pub(crate) inbox: Arc<ScoredPromptInbox>,
@@ -69,7 +69,7 @@ pub struct Scoring {
     shared_tiers: Vec<SharedTier>,
 }
 
-impl Scoring {
+impl PromptScorer {
     pub fn new(
         replicas: impl Into<Replicas>,
         catalog: Arc<ModelCatalog>,
@@ -151,7 +151,11 @@ impl Scoring {
     }
 
     /// Scores `input`, which replaces the query's own input. Does no I/O, but may compute for long.
-    pub fn score(&self, query: &ScoreQuery, input: Input) -> Result<ScoreOutcome, ScoreError> {
+    pub fn score(
+        &self,
+        query: &ScoreQuery,
+        input: Input,
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let renderings = renderings_for(&self.resolver, query, &input);
         if renderings.is_empty() {
             return self.score_within(query, None, input);
@@ -172,7 +176,7 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         input: Input,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
         }
@@ -206,7 +210,7 @@ impl Scoring {
         &self,
         query: &ScoreQuery,
         keys: &[BlockKey],
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
         }
@@ -235,7 +239,7 @@ impl Scoring {
         rendering: Option<&Rendering>,
         api: &str,
         prompt: ResolvedPrompt,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let ResolvedPrompt { target, prepared } = prompt;
         let id = self.engines().rendering_for(&target.model, rendering);
         let is_suspect = self.engines().agreement.is_suspect(&target.model, id, api);
@@ -251,7 +255,7 @@ impl Scoring {
         target: ResolvedModelNames,
         mut prepared: PreparedPrompt,
         is_suspect: bool,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let mut outcome = self.look_up(query, rendering, &target, &mut prepared, is_suspect)?;
 
         if is_suspect {
@@ -274,13 +278,13 @@ impl Scoring {
         target: &ResolvedModelNames,
         prepared: &mut PreparedPrompt,
         has_other_tokens: bool,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let view = IndexReadView::of(self.replicas());
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
         // The best holders are found among all endpoints.
-        let best = BestHolders::new(query, rendering, &self.weights);
+        let best = BestHolderSelector::new(query, rendering, &self.weights);
         let named = if best.is_some() {
             &[][..]
         } else {
@@ -328,7 +332,7 @@ impl Scoring {
             &mut warnings,
         );
 
-        let mut trust = TrustInputs::new(
+        let mut trust = EngineTrustEvidence::new(
             self.engines(),
             &target.model,
             &target.stored,
@@ -371,8 +375,8 @@ impl Scoring {
         &'a self,
         target: &'a ResolvedModelNames,
         prepared: &'a PreparedPrompt,
-    ) -> BlockKeyInputs<'a> {
-        BlockKeyInputs {
+    ) -> PromptKeySource<'a> {
+        PromptKeySource {
             target,
             prepared,
             cache: &self.key_cache,
@@ -386,7 +390,7 @@ impl Scoring {
         &self,
         target: &ResolvedModelNames,
         queries: &[IndexQuery<'_>],
-        plans: &[KeyPlan],
+        plans: &[BlockKeyScheme],
         peers: &PeerLookup,
         tracer: Option<&CacheMissTracer<'_>>,
         prepared: &mut PreparedPrompt,
@@ -447,7 +451,7 @@ fn key_plans(
     prepared: &PreparedPrompt,
     peers: &PeerLookup,
     warnings: &mut Warnings,
-) -> Result<Vec<KeyPlan>, ScoreError> {
+) -> Result<Vec<BlockKeyScheme>, ScoreError> {
     let mut spaces = if keys::are_engine_hashes(prepared) {
         // The hashes cover an adapter that the query does not name.
         let directories = view.directories();
@@ -480,12 +484,12 @@ fn key_plans(
 
 /// Turns the matches in one store into the answer's endpoint scores.
 struct StoreScoreBuilder<'a> {
-    scoring: &'a Scoring,
+    scoring: &'a PromptScorer,
     part: Option<&'a ModelEngineGroup>,
     query: &'a ScoreQuery,
     candidates: &'a CandidateSet<'a>,
-    plans: &'a [KeyPlan],
-    source: &'a BlockKeyInputs<'a>,
+    plans: &'a [BlockKeyScheme],
+    source: &'a PromptKeySource<'a>,
 }
 
 impl StoreScoreBuilder<'_> {
@@ -496,7 +500,7 @@ impl StoreScoreBuilder<'_> {
         listing: &mut ScoreListBuilder<'_>,
     ) {
         let directory = store.content.directory();
-        let basis = ScoreBasis {
+        let basis = WeightsAndPromptLength {
             weights: &self.scoring.weights.overridden(&self.query.weights),
             prompt_tokens: self.source.prepared.prompt_tokens(),
             keys: self.source.prepared.keys(),

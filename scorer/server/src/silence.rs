@@ -18,8 +18,8 @@ use proto_model::{Cursor, Lease, Publisher, Trust};
 use scorer_replica::KnownPublisher;
 use tokio::time::Instant;
 
-use crate::engines::{Engines, IndexDuringSilence, SilentPublishers};
-use crate::upper_bound::UpperBoundEngines;
+use crate::engines::{Engines, PublishersWithUnreportedBlocks, SilentPublisherIndexPosition};
+use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
 
 /// An engine computes the last block of a cached prompt again, and with speculative decoding one more.
@@ -41,7 +41,7 @@ const READING_GAP_MAX: Duration = Duration::from_secs(60);
 
 /// One reading of an engine's counters.
 #[derive(Debug, Clone)]
-pub struct CacheReading {
+pub struct EngineCacheCounterSample {
     /// `None` if the reader does not know it.
     pub cluster: Option<String>,
     pub address: SocketAddr,
@@ -74,7 +74,7 @@ pub struct SilenceCheck {
 
 #[derive(Debug, Clone, Copy)]
 struct UnreportedBlocksVerdict {
-    index: IndexDuringSilence,
+    index: SilentPublisherIndexPosition,
     evidence: UnreportedBlocksEvidence,
 }
 
@@ -106,7 +106,7 @@ struct SilentPeriod {
 
 impl SilenceCheck {
     /// Must be called every few seconds, with the newest readings of all processes.
-    pub fn update(&mut self, engines: &Engines, readings: &[CacheReading]) {
+    pub fn update(&mut self, engines: &Engines, readings: &[EngineCacheCounterSample]) {
         let view = IndexReadView::of(&engines.replicas);
         self.silences
             .retain(|_, silence| silence.read_at.elapsed() < READING_GAP_MAX);
@@ -129,10 +129,10 @@ impl SilenceCheck {
             .verdicts
             .iter()
             .map(|(name, verdict)| (Arc::clone(name), verdict.index));
-        engines.set_unreported_blocks(SilentPublishers(cursors.collect()));
+        engines.set_unreported_blocks(PublishersWithUnreportedBlocks(cursors.collect()));
     }
 
-    fn judge(&mut self, silence: &SilentPeriod, reading: &CacheReading) {
+    fn judge(&mut self, silence: &SilentPeriod, reading: &EngineCacheCounterSample) {
         // The reading's age is added, because it may be of a process that has ended since.
         let proven = silence
             .evidence
@@ -149,7 +149,7 @@ impl SilenceCheck {
                     );
                 }
                 let verdict = UnreportedBlocksVerdict {
-                    index: IndexDuringSilence {
+                    index: SilentPublisherIndexPosition {
                         cursor: *cursor,
                         has_missed_evictions: silence.engine.has_blocks
                             && reading.counters.prompts >= evidence.prompts + EVICTING_PROMPTS_MIN,
@@ -166,7 +166,7 @@ impl SilenceCheck {
 }
 
 impl UnreportedBlocksEvidence {
-    fn predates_restart(&self, reading: &CacheReading) -> bool {
+    fn predates_restart(&self, reading: &EngineCacheCounterSample) -> bool {
         reading.counters.prompts < self.prompts
     }
 }
@@ -184,7 +184,7 @@ impl SilentPeriod {
         }
     }
 
-    fn note(&mut self, reading: &CacheReading) {
+    fn note(&mut self, reading: &EngineCacheCounterSample) {
         self.read_at = Instant::now();
         let counters = reading.counters;
         let Some(baseline) = self.baseline else {
@@ -224,7 +224,7 @@ impl IndexedEngine {
     fn find(
         engines: &Engines,
         view: &IndexReadView,
-        reading: &CacheReading,
+        reading: &EngineCacheCounterSample,
         is_alone_on_host: bool,
     ) -> Option<Self> {
         let address = reading.address.to_string();
@@ -263,7 +263,8 @@ impl IndexedEngine {
 
         let assumed = reading.block_size.saturating_mul(4).max(ASSUMED_BLOCK_SIZE);
         engine.block_size.get_or_insert(assumed);
-        if UpperBoundEngines::of(engines, &model).is_some_and(|bounds| bounds.applies_to(&address))
+        if UpperBoundScoreCheck::of(engines, &model)
+            .is_some_and(|bounds| bounds.applies_to(&address))
         {
             engine.block_size = None;
         }
@@ -296,11 +297,11 @@ impl IndexedEngine {
 fn newest_readings<'a>(
     engines: &Engines,
     view: &IndexReadView,
-    readings: &'a [CacheReading],
-) -> HashMap<Arc<Publisher>, (IndexedEngine, &'a CacheReading)> {
+    readings: &'a [EngineCacheCounterSample],
+) -> HashMap<Arc<Publisher>, (IndexedEngine, &'a EngineCacheCounterSample)> {
     // Events may name an engine without its port.
     let mut only_ports = HashMap::<IpAddr, Option<u16>>::new();
-    for CacheReading { address, .. } in readings {
+    for EngineCacheCounterSample { address, .. } in readings {
         let port = address.port();
         only_ports
             .entry(address.ip())
@@ -320,7 +321,7 @@ fn newest_readings<'a>(
         .collect()
 }
 
-fn is_in_cluster(known: &KnownPublisher, reading: &CacheReading) -> bool {
+fn is_in_cluster(known: &KnownPublisher, reading: &EngineCacheCounterSample) -> bool {
     let cluster = reading.cluster.as_deref();
     cluster.is_none_or(|cluster| cluster == known.name.endpoint.cluster())
 }

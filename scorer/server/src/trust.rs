@@ -12,8 +12,8 @@ use proto_model::LearningPhase;
 use scorer_replica::{InexactLayoutReason, KnownPublisher, PublisherDirectory, ReplicaContent};
 use tokio::time::Instant;
 
-use crate::engines::{APIS, Engines, EnginesWithUnknownHashes, SilentPublishers};
-use crate::upper_bound::UpperBoundEngines;
+use crate::engines::{APIS, Engines, EnginesWithUnknownHashes, PublishersWithUnreportedBlocks};
+use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::{DirectoryReadGuards, IndexReadView, Warnings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,20 +25,20 @@ pub(crate) struct EngineTrust {
 }
 
 /// The facts about a model's engines that the index does not have.
-pub(crate) struct TrustInputs<'a> {
+pub(crate) struct EngineTrustEvidence<'a> {
     engines: &'a Engines,
     /// The stored name.
     model: &'a str,
     has_other_tokens: bool,
-    upper_bounds: Option<UpperBoundEngines>,
-    unreported: Arc<SilentPublishers>,
+    upper_bounds: Option<UpperBoundScoreCheck>,
+    unreported: Arc<PublishersWithUnreportedBlocks>,
     other_hashes: Option<Arc<EnginesWithUnknownHashes>>,
     now: Instant,
 }
 
 /// Judges the publishers of one store, and looks up only once what they have in common.
 pub(crate) struct TrustEvaluator<'a> {
-    basis: &'a TrustInputs<'a>,
+    basis: &'a EngineTrustEvidence<'a>,
     content: &'a ReplicaContent,
     directory: &'a PublisherDirectory,
     has_overflowed: bool,
@@ -47,7 +47,7 @@ pub(crate) struct TrustEvaluator<'a> {
     last_heard: Option<(&'a KnownPublisher, u64)>,
 }
 
-impl<'a> TrustInputs<'a> {
+impl<'a> EngineTrustEvidence<'a> {
     /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
     pub(crate) fn new(
         engines: &'a Engines,
@@ -59,7 +59,7 @@ impl<'a> TrustInputs<'a> {
             engines,
             model,
             has_other_tokens,
-            upper_bounds: UpperBoundEngines::of(engines, base),
+            upper_bounds: UpperBoundScoreCheck::of(engines, base),
             unreported: engines.unreported_blocks(),
             other_hashes: engines.other_hashes(model),
             now: Instant::now(),
@@ -207,7 +207,7 @@ impl EngineTrust {
             .iter()
             .any(|api| agreement.is_suspect(base, rendering, api));
 
-        let basis = TrustInputs::new(engines, base, model, has_other_tokens);
+        let basis = EngineTrustEvidence::new(engines, base, model, has_other_tokens);
         let mut trust = basis
             .in_store(&view.contents()[store], &directories[store])
             .of(known);

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use scorer_prompt::{Engine, HybridLayers};
+use scorer_prompt::{Engine, HybridLayerKind};
 
-use crate::engines::{Engines, HybridCaches, Renderings};
+use crate::engines::{Engines, HybridCacheFlags, Renderings};
 
-pub(crate) struct UpperBoundEngines {
-    layers: HybridLayers,
-    reported: Option<Arc<HybridCaches>>,
+pub(crate) struct UpperBoundScoreCheck {
+    layers: HybridLayerKind,
+    reported: Option<Arc<HybridCacheFlags>>,
     renderings: Arc<Renderings>,
     /// For a model that no pool describes.
     configured: Engine,
 }
 
-impl UpperBoundEngines {
+impl UpperBoundScoreCheck {
     /// `None` for a plain model, whose engines then cost no lookups.
     pub(crate) fn of(engines: &Engines, model: &str) -> Option<Self> {
         let layers = engines.models.library().hybrid_layers(model);
@@ -22,7 +22,7 @@ impl UpperBoundEngines {
         let reported = served.find(model).map(|(_, base, _)| &base.hybrid_caches);
 
         let is_hybrid =
-            layers != HybridLayers::None || reported.is_some_and(|all| all.is_any_hybrid);
+            layers != HybridLayerKind::None || reported.is_some_and(|all| all.is_any_hybrid);
         is_hybrid.then(|| Self {
             layers,
             reported: reported.cloned(),
@@ -37,7 +37,7 @@ impl UpperBoundEngines {
         match reported.and_then(|all| all.by_address.get(address)) {
             Some(true) => true,
             // This rules out only windows.
-            Some(false) => self.layers == HybridLayers::States,
+            Some(false) => self.layers == HybridLayerKind::States,
             None => {
                 let rules = self.renderings.rules_at(address);
                 matches!(rules.unwrap_or(self.configured), Engine::Sglang(_))

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use parking_lot::RwLockReadGuard;
 use proto_api::{ReplicaState, limits};
 use proto_model::{KeySpace, Publisher};
-use scorer_replica::{PublisherDirectory, ReplicaContent, Replicas, StoreFreshness};
+use scorer_replica::{CombinedReplicaFreshness, PublisherDirectory, ReplicaContent, Replicas};
 
 /// The contents in the order of the stores, and their freshness before the first lookup. An answer
 /// may be newer than it reports, never older.
 #[derive(Debug)]
 pub(crate) struct IndexReadView {
     contents: Vec<Arc<ReplicaContent>>,
-    freshness: StoreFreshness,
+    freshness: CombinedReplicaFreshness,
 }
 
 /// Read locks on the directories of all stores. Hold them briefly: followers wait for them.
@@ -80,14 +80,14 @@ impl IndexReadView {
         self.freshness.state == ReplicaState::Live
     }
 
-    pub(crate) fn into_freshness(self) -> StoreFreshness {
+    pub(crate) fn into_freshness(self) -> CombinedReplicaFreshness {
         self.freshness
     }
 }
 
 /// How many publishers have one name.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct NameCount {
+pub(crate) struct SameNamePublisherCount {
     pub(crate) all: usize,
     /// Those that are known from events, not only from routes.
     pub(crate) by_events: usize,
@@ -123,8 +123,8 @@ impl DirectoryReadGuards<'_> {
             .collect()
     }
 
-    pub(crate) fn count_named(&self, name: &Publisher) -> NameCount {
-        let mut count = NameCount::default();
+    pub(crate) fn count_named(&self, name: &Publisher) -> SameNamePublisherCount {
+        let mut count = SameNamePublisherCount::default();
         for directory in self.iter() {
             let from = directory.publishers_from(Some(name));
             for known in from.take_while(|known| *known.name == *name) {

@@ -20,7 +20,7 @@ pub(crate) use self::client::{
     DoctorArgs, ForgetArgs, PoolAction, PoolArgs, ReportArgs, ScoreArgs, ScoreInput, WhyArgs,
 };
 pub(crate) use self::engines::EngineAction;
-pub use self::other_pickers::RoleFlags;
+pub use self::other_pickers::ParsedRoleFlags;
 pub(crate) use self::store::AdminArgs;
 pub use self::store::{StoreAction, StoreArgs};
 
@@ -48,7 +48,7 @@ pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
     #[arg(skip)]
-    pub flags: RoleFlags,
+    pub flags: ParsedRoleFlags,
 }
 
 impl Cli {
@@ -117,7 +117,7 @@ impl Cli {
             .subcommand()
             .map_or(of_command, |(_, nested)| nested);
 
-        cli.flags = RoleFlags::of_other_pickers(innermost)?;
+        cli.flags = ParsedRoleFlags::of_other_pickers(innermost)?;
         if matches!(cli.command, Command::Gateway(_)) {
             other_routers::apply(innermost, &mut cli.flags)?;
         }

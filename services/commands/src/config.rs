@@ -9,7 +9,7 @@ use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
 use common_server::config::{ValidationErrors, to_yaml};
 use common_server::diagnosis::Diagnosis;
-use common_server::tls::{Certificates, ClientTls, TlsClient, TlsSource};
+use common_server::tls::{ClientTlsPaths, ReloadingServerCertificate, TlsClient, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
 use router_gateway::Keys;
@@ -161,8 +161,13 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
 
     let mut findings = client_certificate_findings(config).await;
     for (setting, source) in certificates {
-        let loaded = Certificates::load(&source, &[], Duration::from_secs(60)).await;
-        findings.extend(loaded.iter().flatten().flat_map(Certificates::findings));
+        let loaded = ReloadingServerCertificate::load(&source, &[], Duration::from_secs(60)).await;
+        findings.extend(
+            loaded
+                .iter()
+                .flatten()
+                .flat_map(ReloadingServerCertificate::findings),
+        );
         results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
     let as_note =
@@ -226,7 +231,7 @@ fn check_api_keys(
 async fn unreadable_peer_authorities(config: &Config) -> Vec<String> {
     let mut notes = Vec::new();
     for peer in config.peer_scorers() {
-        let tls = ClientTls {
+        let tls = ClientTlsPaths {
             authority: peer.ca.clone(),
             identity: None,
         };

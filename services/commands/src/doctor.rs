@@ -13,8 +13,8 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    AnswerScope, FindingInputs, FindingsAnswer, FleetLearning, IndexCoverage, IndexSummary,
-    ListedProcess, SILENT_AFTER_S, TrustSummary, examine, examine_scorer,
+    AnswerScope, ClusterDiagnosticSnapshot, FindingsAnswer, FleetLearningProgress, IndexCoverage,
+    IndexSummary, ListedProcess, SILENT_AFTER_S, TrustSummary, examine, examine_scorer,
 };
 
 use crate::cli::{ConnectionArgs, DoctorArgs};
@@ -92,9 +92,9 @@ async fn fetch_answer(args: &DoctorArgs) -> Option<FindingsAnswer> {
 
 /// Examines the index and the named processes, and adds what the asked process has answered.
 async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<FindingsAnswer> {
-    let mut evidence = FindingInputs {
+    let mut evidence = ClusterDiagnosticSnapshot {
         silent_after_s: args.silent_after.unwrap_or(SILENT_AFTER_S),
-        ..FindingInputs::default()
+        ..ClusterDiagnosticSnapshot::default()
     };
     evidence.index = match fetch_index(&args.ask).await {
         Ok(index) => Some(index),
@@ -251,7 +251,7 @@ fn format_trust(summary: &TrustSummary) -> String {
     format!("{}\n", escaped(&line))
 }
 
-fn format_learning(learning: &FleetLearning) -> String {
+fn format_learning(learning: &FleetLearningProgress) -> String {
     let mut text = format!("{}\n", escaped(&learning.summary));
     for publisher in learning.publishers.iter().take(LEARNING_LINES_MAX) {
         let name = escaped(&publisher.name);

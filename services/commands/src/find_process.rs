@@ -19,7 +19,7 @@ const PROBE_PATH: &str = "/v1/pool/drains?endpoint=none&this_picker=true";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NeededProcess {
+enum RequiredProcessRole {
     Any,
     Picker,
 }
@@ -35,10 +35,10 @@ enum PortOwner {
 }
 
 impl PortOwner {
-    fn serves(self, needed: NeededProcess) -> bool {
+    fn serves(self, needed: RequiredProcessRole) -> bool {
         match self {
             Self::Picker => true,
-            Self::OtherRole => needed == NeededProcess::Any,
+            Self::OtherRole => needed == RequiredProcessRole::Any,
             Self::Nobody | Self::Unknown => false,
         }
     }
@@ -74,8 +74,8 @@ pub(crate) async fn fill_in_address(command: &mut ClientCommand) -> Result<()> {
 
         let role = match needed_for(action) {
             _ if needs_ingestor => Role::Ingestor,
-            NeededProcess::Picker => Role::Gateway,
-            NeededProcess::Any => Role::Scorer,
+            RequiredProcessRole::Picker => Role::Gateway,
+            RequiredProcessRole::Any => Role::Scorer,
         };
         Some(url_from_config(&config, role).await?)
     } else if named.is_some() || needs_ingestor {
@@ -146,7 +146,7 @@ async fn url_for(
 
     // A drain ends where it began, because a picker would adopt a drained engine of another pool.
     let process = url.as_deref().unwrap_or(usual);
-    let picker = better_url(usual, others, NeededProcess::Picker).await;
+    let picker = better_url(usual, others, RequiredProcessRole::Picker).await;
     if picker.is_some() && !is_drained(endpoint, ask, process).await {
         return picker;
     }
@@ -164,16 +164,16 @@ async fn is_drained(endpoint: &str, ask: &ConnectionArgs, process: &str) -> bool
     answer.is_ok_and(|answer| answer.pool.endpoints.iter().any(|listed| listed.drained))
 }
 
-fn needed_for(action: Option<&PoolAction>) -> NeededProcess {
+fn needed_for(action: Option<&PoolAction>) -> RequiredProcessRole {
     match action {
-        Some(PoolAction::Remove { .. } | PoolAction::Engines(_)) => NeededProcess::Picker,
-        Some(PoolAction::Drain { this_picker, .. }) if *this_picker => NeededProcess::Picker,
-        Some(PoolAction::Add { .. } | PoolAction::Drain { .. }) | None => NeededProcess::Any,
+        Some(PoolAction::Remove { .. } | PoolAction::Engines(_)) => RequiredProcessRole::Picker,
+        Some(PoolAction::Drain { this_picker, .. }) if *this_picker => RequiredProcessRole::Picker,
+        Some(PoolAction::Add { .. } | PoolAction::Drain { .. }) | None => RequiredProcessRole::Any,
     }
 }
 
 /// The first of `others` that serves the command, if the `usual` URL is known not to.
-async fn better_url(usual: &str, others: &[String], needed: NeededProcess) -> Option<String> {
+async fn better_url(usual: &str, others: &[String], needed: RequiredProcessRole) -> Option<String> {
     let owner = probe(usual).await;
     if owner == PortOwner::Unknown || owner.serves(needed) {
         return None;
@@ -211,7 +211,7 @@ mod tests {
     use axum::http::StatusCode;
     use tokio::net::{TcpListener, TcpSocket};
 
-    use super::NeededProcess::{Any, Picker};
+    use super::RequiredProcessRole::{Any, Picker};
     use super::*;
 
     async fn url_that_answers(status: StatusCode, body: &'static str) -> String {

@@ -20,7 +20,7 @@ mod table;
 mod why;
 
 pub use cli::{
-    Cli, ClientCommand, Command, ConnectionArgs, DemoArgs, RoleFlags, StoreAction, StoreArgs,
+    Cli, ClientCommand, Command, ConnectionArgs, DemoArgs, ParsedRoleFlags, StoreAction, StoreArgs,
 };
 pub use client::{AuthorizedChannel, index_client, list_endpoints, scorer_client, status_error};
 pub use progress::ProgressLine;

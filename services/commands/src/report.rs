@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use scorer_analytics::{Cause, EngineMetrics, Hits, ModelSavings, RequesterShare, Savings, span};
+use scorer_analytics::{
+    CacheHitsOfBasis, CacheMissCauseReport, EngineReportedHitTotals, ModelSavings, RequesterShare,
+    Savings, span,
+};
 
 use crate::cli::ReportArgs;
 use crate::table::{Table, escaped, or_dash};
@@ -115,7 +118,7 @@ fn of_requests(sums: &ModelSavings) -> String {
     text
 }
 
-fn of_metrics(metrics: &EngineMetrics) -> String {
+fn of_metrics(metrics: &EngineReportedHitTotals) -> String {
     format!(
         "The engines' metrics report {} requests, {} prompt tokens, {} from caches",
         metrics.requests,
@@ -125,7 +128,7 @@ fn of_metrics(metrics: &EngineMetrics) -> String {
 }
 
 /// The end of the sentence about the hit rate, which says how it is known.
-fn basis_of(hits: &[Hits]) -> String {
+fn basis_of(hits: &[CacheHitsOfBasis]) -> String {
     match hits {
         // An older scorer does not say.
         [] => ", estimated where engines reported none.".to_owned(),
@@ -142,7 +145,7 @@ fn basis_of(hits: &[Hits]) -> String {
     }
 }
 
-fn lines_of_cause(cause: &Cause) -> Vec<String> {
+fn lines_of_cause(cause: &CacheMissCauseReport) -> Vec<String> {
     let share = percent(cause.share);
     let mut headline = format!(
         "{share:>6}  {} tokens computed: {}",

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use common_server::config::ValidationErrors;
-use common_server::process_client::ProcessClient;
-use common_server::tls::{CertificateFiles, ClientTls, TlsSource};
+use common_server::process_client::ProcessHttpClient;
+use common_server::tls::{CertificateFiles, ClientTlsPaths, TlsSource};
 use serde::{Deserialize, Serialize};
 
 /// Without a certificate the ports are plaintext. Without a list of clients they are open to all.
@@ -63,8 +63,8 @@ impl AccessSection {
     }
 
     /// TLS for connections to scorers.
-    pub fn client_tls(&self) -> ClientTls {
-        ClientTls {
+    pub fn client_tls(&self) -> ClientTlsPaths {
+        ClientTlsPaths {
             authority: self.ca.clone(),
             identity: self.identity(),
         }
@@ -72,8 +72,8 @@ impl AccessSection {
 
     /// A client for the HTTP port of another process. `name` replaces the URL's host in the check of
     /// the certificate.
-    pub fn client_for(&self, url: &str, name: Option<&str>) -> ProcessClient {
-        ProcessClient::new(url, name, self.client_tls(), self.token_file.clone())
+    pub fn client_for(&self, url: &str, name: Option<&str>) -> ProcessHttpClient {
+        ProcessHttpClient::new(url, name, self.client_tls(), self.token_file.clone())
     }
 
     fn identity(&self) -> Option<(PathBuf, PathBuf)> {

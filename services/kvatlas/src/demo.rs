@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use self::player::Player;
 use self::recording::Recording;
 pub(crate) use self::replicated::end_with_demo;
-use self::report::DemoReport;
+use self::report::DemoReportPrinter;
 use crate::roles::Process;
 use crate::roles::standalone::{BoundAddresses, FrontEnd, Standalone};
 
@@ -76,7 +76,7 @@ async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Resu
         );
     }
 
-    let mut report = DemoReport::new(args);
+    let mut report = DemoReportPrinter::new(args);
     for (number, scenario) in (1..).zip(scenarios) {
         let mut player = Player::start(addresses, scenario).await?;
         let tag = &scenario.recording.tag;

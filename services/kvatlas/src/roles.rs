@@ -26,7 +26,7 @@ mod warm_up;
 use anyhow::Result;
 use services_config::Config;
 
-pub(crate) use process::{ConfigReloads, Process, run, tune_system};
+pub(crate) use process::{Process, ReloadedConfigReceiver, run, tune_system};
 
 /// Without configured scorers, a gateway's process also runs a scorer, a store and an ingestor.
 pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {

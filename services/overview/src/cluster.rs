@@ -31,11 +31,11 @@ pub(crate) use self::counters::{
 pub use self::engines::EngineListReceiver;
 pub(crate) use self::engines::publish_engines;
 pub(crate) use self::other_hashes::follow_other_hashes;
-pub(crate) use self::picker::ListedPools;
+pub(crate) use self::picker::PickerPoolsSnapshot;
 pub use self::picker::PickerStatusSources;
 pub(crate) use self::pools::{PickerDisagreements, merge_pools};
 pub(crate) use self::processes::{
-    AskingProcess, ClusterProcess, OtherProcesses, ProcessState, Processes,
+    AskingProcess, ClusterProcess, DecodedProcessStatusCache, ProcessState, Processes,
 };
 pub(crate) use self::rate_limiter::{STATUS_INTERVAL, StatusRateLimiter};
 pub use self::status::ProcessDescription;

@@ -43,14 +43,14 @@ pub struct RequestMeasurement {
 #[derive(Debug, Serialize)]
 pub(crate) struct ComparisonFigures {
     curl: String,
-    now: PerRouter<RouterFigures>,
+    now: PerRouter<RouterRequestStats>,
     /// One for each second, oldest first.
-    steps: Vec<PerRouter<RouterFigures>>,
+    steps: Vec<PerRouter<RouterRequestStats>>,
     incidents: Vec<PastIncident>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-struct RouterFigures {
+struct RouterRequestStats {
     served: usize,
     failed: usize,
     /// `None` if no request was served, like the next field.
@@ -104,8 +104,8 @@ impl RoundRobinComparison {
         let sum = |last, seconds| {
             let window = || requests.window(last, seconds).map(|(_, request)| request);
             PerRouter {
-                kvatlas: RouterFigures::of(window().map(|request| request.kvatlas)),
-                round_robin: RouterFigures::of(window().map(|request| request.round_robin)),
+                kvatlas: RouterRequestStats::of(window().map(|request| request.kvatlas)),
+                round_robin: RouterRequestStats::of(window().map(|request| request.round_robin)),
             }
         };
         let seconds = now.saturating_sub(SPAN_S)..=now;
@@ -123,7 +123,7 @@ impl RoundRobinComparison {
     }
 }
 
-impl RouterFigures {
+impl RouterRequestStats {
     fn of(requests: impl Iterator<Item = Option<RequestMeasurement>>) -> Self {
         let requests: Vec<_> = requests.collect();
         let measured = || requests.iter().flatten();
@@ -198,7 +198,7 @@ mod tests {
         });
 
         let figures = comparison.figures();
-        let expected = |hit_rate| RouterFigures {
+        let expected = |hit_rate| RouterRequestStats {
             served: 3,
             failed: 1,
             hit_rate: Some(hit_rate),

@@ -18,7 +18,7 @@ use indexer_ingest::IngestReport;
 use proto_api::v1::EndpointInfo;
 use router_admin::PoolListing;
 
-use self::cause::MissingCause;
+use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::gauge::MissingEnginesGauge;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
@@ -54,8 +54,8 @@ enum UnindexedReason {
     /// An ingestor has a connection. An engine publishes nothing before it caches a block.
     Idle,
     /// Pickers estimate the engine's cache, and nothing suggests that it is meant to have events.
-    Estimated(MissingCause),
-    Missing(MissingCause),
+    Estimated(MissingEventsCause),
+    Missing(MissingEventsCause),
 }
 
 /// An engine's cluster, if it is known, and its address.
@@ -140,7 +140,9 @@ impl EngineCoverage {
         let mut awaited = 0;
         for engine in &self.unindexed {
             match &engine.absence {
-                UnindexedReason::Estimated(MissingCause::Down(_) | MissingCause::Unsupported) => {}
+                UnindexedReason::Estimated(
+                    MissingEventsCause::Down(_) | MissingEventsCause::Unsupported,
+                ) => {}
                 UnindexedReason::Estimated(_) => estimated.push(engine.name.as_str()),
                 UnindexedReason::Idle if !engine.is_recent => idle.push(engine.name.as_str()),
                 UnindexedReason::Missing(_) if engine.is_recent => awaited += 1,
@@ -185,7 +187,7 @@ impl UnindexedEngine {
         match self.absence {
             UnindexedReason::Idle => "idle",
             _ if self.is_recent => "starting",
-            UnindexedReason::Missing(MissingCause::Down(_)) => "down",
+            UnindexedReason::Missing(MissingEventsCause::Down(_)) => "down",
             UnindexedReason::Missing(_) | UnindexedReason::Estimated(_) => "without events",
         }
     }
@@ -202,7 +204,7 @@ impl UnindexedEngine {
         matches!(self.absence, UnindexedReason::Missing(_))
     }
 
-    fn fault(&self) -> Option<&MissingCause> {
+    fn fault(&self) -> Option<&MissingEventsCause> {
         match &self.absence {
             UnindexedReason::Missing(cause) if !self.is_recent => Some(cause),
             _ => None,
@@ -264,9 +266,9 @@ impl<'a> EnginesWithEvents<'a> {
             return None;
         }
 
-        let cause = MissingCause::of(engine);
+        let cause = MissingEventsCause::of(engine);
         Some(if is_connected && self.stored_elsewhere.contains(engine) {
-            UnindexedReason::Missing(MissingCause::OtherStore)
+            UnindexedReason::Missing(MissingEventsCause::OtherStore)
         } else if is_connected {
             UnindexedReason::Idle
         } else if self.expects_events(engine, &cause) {
@@ -277,16 +279,16 @@ impl<'a> EnginesWithEvents<'a> {
     }
 
     /// Pickers work without any events. An engine that only ingestors list is there for its events.
-    fn expects_events(&self, engine: &PooledEngine<'_>, cause: &MissingCause) -> bool {
+    fn expects_events(&self, engine: &PooledEngine<'_>, cause: &MissingEventsCause) -> bool {
         let Some(listed) = engine.at_picker else {
             return true;
         };
 
         match cause {
-            MissingCause::Unsupported => return false,
-            MissingCause::NotConnected => return true,
+            MissingEventsCause::Unsupported => return false,
+            MissingEventsCause::NotConnected => return true,
             // The engine is loading its model, and the picker's finding says so.
-            MissingCause::Down(outage)
+            MissingEventsCause::Down(outage)
                 if outage.level == Level::Warning && listed.cause.is_some() =>
             {
                 return false;
@@ -327,10 +329,12 @@ fn mark_idle(
         };
         let host = Some(engine.address.ip());
         let origin = match cause {
-            MissingCause::Down(_) | MissingCause::Unsupported | MissingCause::OtherStore => {
+            MissingEventsCause::Down(_)
+            | MissingEventsCause::Unsupported
+            | MissingEventsCause::OtherStore => {
                 continue;
             }
-            MissingCause::NotConnected => host,
+            MissingEventsCause::NotConnected => host,
             _ => host.filter(|_| connections.contains_key(&host)),
         };
         by_origin.entry(origin).or_default().push(engine);

@@ -17,7 +17,7 @@ use router_admin::drain_routes;
 use tokio_util::sync::CancellationToken;
 
 pub use self::answers::{
-    AnswerScope, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary, PeerSummary,
+    AnswerScope, FindingsAnswer, IndexSummary, ListedProcess, ModelNameAndCommit, PeerSummary,
 };
 use crate::overview::Overview;
 

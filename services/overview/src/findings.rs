@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use common_server::admin::NotReady;
+use common_server::admin::UnmetReadinessCondition;
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use indexer_store::STORE_FULL;
@@ -37,7 +37,7 @@ pub use self::shared_store::SharedStoreCheck;
 pub(crate) use self::unreported_stores::{NamedStore, unreported_stores};
 use crate::cluster::{Backlog, PickerPools};
 use crate::coverage::EngineCoverage;
-use crate::learning::{FleetLearning, waits_for_prompts};
+use crate::learning::{FleetLearningProgress, waits_for_prompts};
 
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
@@ -59,7 +59,7 @@ const INCOMPLETE_PEERS: &str = "Matches at a peer cluster may be missing while i
 
 /// What findings are made from.
 #[derive(Default)]
-pub struct FindingInputs {
+pub struct ClusterDiagnosticSnapshot {
     /// `None` without a scorer.
     pub index: Option<(Vec<EndpointInfo>, StatsResponse)>,
     pub ingestors: Vec<Arc<IngestReport>>,
@@ -74,11 +74,11 @@ pub struct FindingInputs {
     pub silent_after_s: u64,
 }
 
-impl FindingInputs {
+impl ClusterDiagnosticSnapshot {
     /// `None` if the index is unknown, or has nothing to learn.
-    pub fn learning(&self) -> Option<FleetLearning> {
+    pub fn learning(&self) -> Option<FleetLearningProgress> {
         let (endpoints, _) = self.index.as_ref()?;
-        FleetLearning::of(endpoints, self.pool.as_ref())
+        FleetLearningProgress::of(endpoints, self.pool.as_ref())
     }
 
     /// Why the index lacks engines' caches, in setups that may be meant that way and so have no finding.
@@ -120,7 +120,7 @@ impl FindingInputs {
     }
 }
 
-pub fn examine(evidence: &FindingInputs) -> Vec<Diagnosis> {
+pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
         found.extend(examine_publishers(evidence, endpoints, stats));
@@ -169,7 +169,7 @@ pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Diagnosis> {
 }
 
 fn examine_publishers(
-    evidence: &FindingInputs,
+    evidence: &ClusterDiagnosticSnapshot,
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
 ) -> Vec<Diagnosis> {
@@ -233,7 +233,7 @@ fn has_only_peers(pool: &PoolListing) -> bool {
 }
 
 /// The finding for an unmet condition of a process's readiness.
-pub fn not_ready(waiting: NotReady) -> Diagnosis {
+pub fn not_ready(waiting: UnmetReadinessCondition) -> Diagnosis {
     Diagnosis {
         level: Level::Error,
         subject: waiting.name,
@@ -271,10 +271,10 @@ mod tests {
 
     #[test]
     fn a_picker_that_awaits_candidates_has_a_hint_and_no_finding() {
-        let evidence = FindingInputs {
+        let evidence = ClusterDiagnosticSnapshot {
             index: Some(Default::default()),
             awaits_candidates: true,
-            ..FindingInputs::default()
+            ..ClusterDiagnosticSnapshot::default()
         };
         assert_eq!(examine(&evidence), []);
         assert!(evidence.hint().unwrap().contains("Pick"));
@@ -296,9 +296,9 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            let evidence = FindingInputs {
+            let evidence = ClusterDiagnosticSnapshot {
                 index: Some((vec![endpoint], StatsResponse::default())),
-                ..FindingInputs::default()
+                ..ClusterDiagnosticSnapshot::default()
             };
             evidence.hint()
         };
@@ -321,10 +321,10 @@ mod tests {
                 ..Default::default()
             };
             let pool = json!({ "endpoints": endpoints, "troubles": [] });
-            examine(&FindingInputs {
+            examine(&ClusterDiagnosticSnapshot {
                 index: Some((Vec::new(), stats)),
                 pool: Some(serde_json::from_value(pool).unwrap()),
-                ..FindingInputs::default()
+                ..ClusterDiagnosticSnapshot::default()
             })
         };
 

@@ -6,11 +6,11 @@ use parking_lot::Mutex;
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use router_admin::EndpointListing;
-use scorer_analytics::history::{EngineCount, History, RequestCount, SeriesScope};
+use scorer_analytics::history::{History, SeriesScope, UpAndTotalEngines, WaitingRunningCounts};
 use serde::Serialize;
 
 use crate::cluster::InFlightFigures;
-use crate::findings::FindingInputs;
+use crate::findings::ClusterDiagnosticSnapshot;
 use crate::names::address_of;
 
 /// An engine, a peer or a store's node, as the page shows it.
@@ -57,16 +57,16 @@ impl ComponentStatus {
     }
 }
 
-pub(crate) struct Fleet<'a> {
+pub(crate) struct FleetStatusBuilder<'a> {
     pub(crate) engines: Vec<ComponentStatus>,
     pub(crate) peers: Vec<ComponentStatus>,
-    evidence: &'a FindingInputs,
+    evidence: &'a ClusterDiagnosticSnapshot,
     /// The pools' engines, each once.
     pooled: Vec<&'a EndpointListing>,
 }
 
-impl<'a> Fleet<'a> {
-    pub(crate) fn of(evidence: &'a FindingInputs) -> Self {
+impl<'a> FleetStatusBuilder<'a> {
+    pub(crate) fn of(evidence: &'a ClusterDiagnosticSnapshot) -> Self {
         let endpoints = evidence
             .pool
             .iter()
@@ -117,7 +117,7 @@ impl<'a> Fleet<'a> {
         // Requests take the history's lock too, so it is not held while figures are added up.
         let note_requests = |subject: SeriesScope<'_>, figures: Option<InFlightFigures>| {
             if let Some(figures) = figures {
-                let count = RequestCount {
+                let count = WaitingRunningCounts {
                     waiting: figures.waiting_at_pickers + figures.waiting_in_engines,
                     running: figures.running,
                 };
@@ -136,8 +136,8 @@ impl<'a> Fleet<'a> {
     }
 
     /// The engines of the fleet and of each model, without drained ones.
-    fn engine_counts(&self) -> BTreeMap<SeriesScope<'_>, EngineCount> {
-        let mut counts = BTreeMap::from([(SeriesScope::Fleet, EngineCount::default())]);
+    fn engine_counts(&self) -> BTreeMap<SeriesScope<'_>, UpAndTotalEngines> {
+        let mut counts = BTreeMap::from([(SeriesScope::Fleet, UpAndTotalEngines::default())]);
         for engine in self
             .engines
             .iter()
@@ -158,7 +158,10 @@ impl<'a> Fleet<'a> {
 }
 
 /// The peers that only scorers know. They get no requests, and so have no address.
-fn sampled_peers(evidence: &FindingInputs, pooled: &[&EndpointListing]) -> Vec<ComponentStatus> {
+fn sampled_peers(
+    evidence: &ClusterDiagnosticSnapshot,
+    pooled: &[&EndpointListing],
+) -> Vec<ComponentStatus> {
     evidence
         .peers()
         .iter()
@@ -180,7 +183,10 @@ fn requests_in(engine: &EndpointListing) -> Option<InFlightFigures> {
 }
 
 /// The index's endpoints that no picker speaks for. Nobody probes them, so none is `up`.
-fn indexed_engines(evidence: &FindingInputs, pooled: &[&EndpointListing]) -> Vec<ComponentStatus> {
+fn indexed_engines(
+    evidence: &ClusterDiagnosticSnapshot,
+    pooled: &[&EndpointListing],
+) -> Vec<ComponentStatus> {
     let Some((endpoints, stats)) = &evidence.index else {
         return Vec::new();
     };
@@ -216,7 +222,7 @@ fn indexed_engines(evidence: &FindingInputs, pooled: &[&EndpointListing]) -> Vec
 }
 
 /// Adds the engines that only ingestors list, and that the index does not follow.
-fn add_unindexed_engines(evidence: &FindingInputs, engines: &mut Vec<ComponentStatus>) {
+fn add_unindexed_engines(evidence: &ClusterDiagnosticSnapshot, engines: &mut Vec<ComponentStatus>) {
     let unindexed = evidence.coverage.unindexed.iter();
 
     for engine in unindexed.filter(|engine| !engine.has_picker) {
@@ -260,7 +266,7 @@ fn clusters_with_picker<'a>(
 }
 
 /// The engines that were connected to an ingestor, and are to none.
-fn disconnected_addresses(evidence: &FindingInputs) -> BTreeSet<&str> {
+fn disconnected_addresses(evidence: &ClusterDiagnosticSnapshot) -> BTreeSet<&str> {
     let publishers = evidence.disconnected_publishers().into_iter();
     publishers.map(address_of).collect()
 }
@@ -295,13 +301,13 @@ mod tests {
             indexed("east", "10.0.0.1"),
             indexed("west", "10.1.0.1:8000"),
         ];
-        let evidence = FindingInputs {
+        let evidence = ClusterDiagnosticSnapshot {
             index: Some((endpoints, stats)),
             pool: Some(serde_json::from_value(pool).unwrap()),
-            ..FindingInputs::default()
+            ..ClusterDiagnosticSnapshot::default()
         };
 
-        let fleet = Fleet::of(&evidence);
+        let fleet = FleetStatusBuilder::of(&evidence);
         let engines = fleet.engines.iter();
         let engines: Vec<_> = engines
             .map(|engine| (&*engine.name, &*engine.state))

@@ -14,15 +14,15 @@ use crate::names::publisher_name;
 
 /// The publishers whose learning is not done.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct FleetLearning {
+pub struct FleetLearningProgress {
     /// One line, however large the fleet is.
     pub summary: String,
     /// The least advanced first.
-    pub publishers: Vec<PublisherLearning>,
+    pub publishers: Vec<PublisherLearningProgress>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PublisherLearning {
+pub struct PublisherLearningProgress {
     /// `cluster/address#rank`.
     pub name: String,
     pub progress: String,
@@ -35,7 +35,7 @@ pub struct CacheSizes {
     tokens: BTreeMap<String, Option<u32>>,
 }
 
-impl FleetLearning {
+impl FleetLearningProgress {
     /// `None` if there is nothing to learn.
     pub(crate) fn of(endpoints: &[EndpointInfo], pool: Option<&PoolListing>) -> Option<Self> {
         let mut checking = in_phase(endpoints, LearningPhase::Checking);
@@ -55,7 +55,7 @@ impl FleetLearning {
 
         let sizes = CacheSizes::of(pool);
         let publishers = checking.into_iter().chain(linking).filter_map(|endpoint| {
-            Some(PublisherLearning {
+            Some(PublisherLearningProgress {
                 name: publisher_name(endpoint),
                 progress: learning_progress(endpoint, &sizes)?,
             })
@@ -189,7 +189,7 @@ mod tests {
             EndpointInfo::default(),
         ];
 
-        let learning = FleetLearning::of(&endpoints, Some(&pool)).unwrap();
+        let learning = FleetLearningProgress::of(&endpoints, Some(&pool)).unwrap();
         assert_eq!(
             learning.summary,
             "learning the caches of 3 of 5 endpoints: 2 checking, 1 linking"
@@ -203,6 +203,6 @@ mod tests {
                 "linking: 7 blocks listed, 12 waiting",
             ]
         );
-        assert!(FleetLearning::of(&endpoints[3..], None).is_none());
+        assert!(FleetLearningProgress::of(&endpoints[3..], None).is_none());
     }
 }

@@ -28,18 +28,20 @@ pub use cluster::{Backlog, EngineListReceiver, PickerStatusSources, ProcessDescr
 pub use comparison::{PerRouter, RequestMeasurement, RoundRobinComparison};
 pub use coverage::EngineCoverage;
 pub use dashboard::{
-    AnswerScope, DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess, ModelSummary,
-    PeerSummary, dashboard_routes, is_dashboard_file,
+    AnswerScope, DashboardSettings, FindingsAnswer, IndexSummary, ListedProcess,
+    ModelNameAndCommit, PeerSummary, dashboard_routes, is_dashboard_file,
 };
 pub use findings::{
-    FindingInputs, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_problems,
+    ClusterDiagnosticSnapshot, SILENT_AFTER_S, SharedStoreCheck, examine, examine_pool_problems,
     examine_scorer, not_ready, refuses_all_requests,
 };
 pub use history::HistoryRecorder;
-pub use learning::{CacheSizes, FleetLearning, PublisherLearning, learning_progress};
+pub use learning::{
+    CacheSizes, FleetLearningProgress, PublisherLearningProgress, learning_progress,
+};
 pub use names::FIXED_POOL;
-pub use overview::{Overview, OverviewParts};
+pub use overview::{Overview, ProcessComponentHandles};
 pub use publish::{publish_pool, publish_status};
 pub use relay::{RelayAccessRules, add_relay_service};
-pub use store_nodes::StoreNodes;
+pub use store_nodes::StoreNodeStatuses;
 pub use trust::TrustSummary;

@@ -20,22 +20,22 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{
-    AskingProcess, Backlog, ClusterProcess, LifecyclePhase, ListedPools, OtherProcesses,
-    PickerDisagreements, PickerStatusSources, ProcessDescription, ProcessStatus, Processes,
-    STATUS_INTERVAL, ScorerStatus, ScrapedCounters, Status, check_silences, follow_other_hashes,
-    merge_pools,
+    AskingProcess, Backlog, ClusterProcess, DecodedProcessStatusCache, LifecyclePhase,
+    PickerDisagreements, PickerPoolsSnapshot, PickerStatusSources, ProcessDescription,
+    ProcessStatus, Processes, STATUS_INTERVAL, ScorerStatus, ScrapedCounters, Status,
+    check_silences, follow_other_hashes, merge_pools,
 };
 use crate::comparison::RoundRobinComparison;
 use crate::coverage::{AbsenceKey, EngineCoverage, MissingEnginesGauge};
 use crate::findings::{
-    self, FindingInputs, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck, examine,
-    not_ready,
+    self, ClusterDiagnosticSnapshot, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck,
+    examine, not_ready,
 };
-use crate::fleet::Fleet;
+use crate::fleet::FleetStatusBuilder;
 use crate::history::HistoryRecorder;
 use crate::index_history::IndexHistory;
 use crate::onsets::ProblemStartTimes;
-use crate::store_nodes::StoreNodes;
+use crate::store_nodes::StoreNodeStatuses;
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -44,7 +44,7 @@ const START_MAX: Duration = Duration::from_secs(120);
 const JOIN_GRACE: Duration = Duration::from_secs(5);
 
 /// What a process consists of.
-pub struct OverviewParts {
+pub struct ProcessComponentHandles {
     pub identity: ProcessDescription,
     pub metrics: Metrics,
     pub readiness: Readiness,
@@ -62,16 +62,16 @@ pub struct OverviewParts {
     pub shared_tiers: Vec<SharedTierSettings>,
     pub ingestor: Option<IngestorHandle>,
     pub pool: Option<PickerStatusSources>,
-    pub store_nodes: Arc<StoreNodes>,
+    pub store_nodes: Arc<StoreNodeStatuses>,
     /// Set by `kvatlas demo --serve`.
     pub comparison: Option<Arc<RoundRobinComparison>>,
 }
 
 pub struct Overview {
-    pub(crate) parts: OverviewParts,
+    pub(crate) parts: ProcessComponentHandles,
     pub(crate) index_history: Mutex<IndexHistory>,
     was_ready: AtomicBool,
-    others: OtherProcesses,
+    others: DecodedProcessStatusCache,
     disagreements: PickerDisagreements,
     unreached_scorers: ProblemStartTimes<String>,
     unreported_stores: ProblemStartTimes<NamedStore>,
@@ -81,7 +81,7 @@ pub struct Overview {
 }
 
 impl Overview {
-    pub fn new(parts: OverviewParts) -> Arc<Self> {
+    pub fn new(parts: ProcessComponentHandles) -> Arc<Self> {
         let has_scorer = parts.scorer.is_some();
         let missing_engines = has_scorer.then(|| MissingEnginesGauge::new(&parts.metrics));
 
@@ -89,7 +89,7 @@ impl Overview {
             parts,
             index_history: Mutex::default(),
             was_ready: AtomicBool::new(false),
-            others: OtherProcesses::default(),
+            others: DecodedProcessStatusCache::default(),
             disagreements: PickerDisagreements::default(),
             unreached_scorers: ProblemStartTimes::default(),
             unreported_stores: ProblemStartTimes::default(),
@@ -114,7 +114,7 @@ impl Overview {
     }
 
     /// The same with pools that were listed earlier.
-    pub(crate) async fn own_status_with(&self, pools: Option<&ListedPools>) -> Status {
+    pub(crate) async fn own_status_with(&self, pools: Option<&PickerPoolsSnapshot>) -> Status {
         let readiness = self.parts.readiness.report();
 
         let mut found = Vec::new();
@@ -221,7 +221,7 @@ impl Overview {
         &self,
         processes: &Processes,
         asking: Option<&AskingProcess>,
-    ) -> Result<FindingInputs, Failure> {
+    ) -> Result<ClusterDiagnosticSnapshot, Failure> {
         let index = self
             .parts
             .scorer
@@ -281,7 +281,7 @@ impl Overview {
         }
         coverage.excuse_recent(&self.unindexed_engines);
 
-        Ok(FindingInputs {
+        Ok(ClusterDiagnosticSnapshot {
             index,
             ingestors,
             of_processes,
@@ -317,7 +317,7 @@ impl Overview {
 
             let processes = self.processes(None).await;
             if let Ok(evidence) = self.evidence(&processes, None) {
-                Fleet::of(&evidence).note(last_second, &self.parts.counter.history);
+                FleetStatusBuilder::of(&evidence).note(last_second, &self.parts.counter.history);
                 if let Some((publishers, stats)) = &evidence.index {
                     if let Some(check) = &self.parts.shared_store {
                         check.note(&processes, publishers, Instant::now());

@@ -15,14 +15,14 @@ use crate::fleet::ComponentStatus;
 const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct StoreNodes {
+pub struct StoreNodeStatuses {
     /// The key is a store's configured addresses.
     by_store: Mutex<BTreeMap<Vec<String>, Vec<ComponentStatus>>>,
     /// Notified when somebody looks at the page, so that stores are checked more often.
     pub(crate) looked_at: Notify,
 }
 
-impl StoreNodes {
+impl StoreNodeStatuses {
     /// Starts a task that checks the store at `addresses` for as long as the process runs.
     pub fn watch(
         self: Arc<Self>,

@@ -1,6 +1,6 @@
 //! An engine's configuration.
 
-use super::timing::Calibration;
+use super::timing::StepCostModel;
 
 /// Which vLLM an engine is like, where versions differ. Both were compared with
 /// recordings of real ones.
@@ -52,7 +52,7 @@ pub struct EngineConfig {
     pub hash_seed: Option<String>,
     /// Whether vLLM 0.32 hashes with `sha256_cbor` instead of its default, `sha256`.
     pub hashes_cbor: bool,
-    pub calibration: Calibration,
+    pub calibration: StepCostModel,
 }
 
 impl Default for EngineConfig {
@@ -69,7 +69,7 @@ impl Default for EngineConfig {
             generation: VllmVersion::V0_10,
             hash_seed: None,
             hashes_cbor: false,
-            calibration: Calibration::PUBLISHED,
+            calibration: StepCostModel::PUBLISHED,
         }
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::cache::Cache;
 use super::config::EngineConfig;
 use super::sequence::{RequestId, Sequence};
-use super::timing::{Calibration, StepWork};
-use super::{FirstTokenStats, GeneratedToken, Load, StepOutcome, Totals};
+use super::timing::{StepCostModel, StepWork};
+use super::{CumulativeEngineCounters, EngineStepOutput, FirstTokenStats, GeneratedToken, Load};
 
 /// First come, first served; running requests before waiting ones.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(crate) struct Scheduler {
     max_num_batched_tokens: usize,
     pub(super) waiting: VecDeque<Sequence>,
     pub(super) running: Vec<Sequence>,
-    pub(super) totals: Totals,
+    pub(super) totals: CumulativeEngineCounters,
 }
 
 /// The step that is being put together.
@@ -40,7 +40,7 @@ impl Scheduler {
             max_num_batched_tokens: config.max_num_batched_tokens,
             waiting: VecDeque::new(),
             running: Vec::new(),
-            totals: Totals::default(),
+            totals: CumulativeEngineCounters::default(),
         }
     }
 
@@ -65,7 +65,11 @@ impl Scheduler {
     }
 
     /// `None` without running or waiting sequences.
-    pub(crate) fn step(&mut self, now: Duration, calibration: &Calibration) -> Option<StepOutcome> {
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        calibration: &StepCostModel,
+    ) -> Option<EngineStepOutput> {
         if self.running.is_empty() && self.waiting.is_empty() {
             return None;
         }
@@ -80,7 +84,7 @@ impl Scheduler {
         let load = self.load();
         let duration = calibration.step(&plan.work);
         let tokens = self.finish(&plan.scheduled, now + duration);
-        Some(StepOutcome {
+        Some(EngineStepOutput {
             duration,
             tokens,
             events: self.cache.take_events(),

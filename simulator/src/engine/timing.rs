@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// What a step costs, in seconds. Linear in all of them together.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Calibration {
+pub struct StepCostModel {
     /// Per request, before the scheduler: HTTP, queues between processes, return of the first
     /// token.
     pub request: f64,
@@ -23,7 +23,7 @@ pub struct Calibration {
     pub decode_context: f64,
 }
 
-impl Calibration {
+impl StepCostModel {
     /// Fits the published figures of one engine: a prompt of 10,000 tokens has its
     /// first token after 4.3 s when nothing of it is cached, after 0.6 s when all
     /// of it is. The published fleet is faster than that and has a calibration of its

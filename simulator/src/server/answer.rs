@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::body::{self, Api, Params, Prompt};
 use super::disaggregation;
 use super::driver::Command;
-use super::ongoing::{InterruptionCause, OngoingRequest, TokenOutbox};
+use super::ongoing::{GenerationProgressChannel, InterruptionCause, OngoingRequest};
 use super::render;
 use super::shared::SharedEngineState;
 use super::tiers::named_source;
@@ -78,7 +78,7 @@ async fn begin(
         Api::Messages => format!("msg_{number}"),
         Api::Responses => format!("resp_{number}"),
     };
-    let outbox = Arc::new(TokenOutbox::default());
+    let outbox = Arc::new(GenerationProgressChannel::default());
     shared.ranks[rank].in_flight.fetch_add(1, Ordering::Relaxed);
     let ongoing = OngoingRequest {
         rank,

@@ -11,11 +11,11 @@ use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::clock::Clock;
-use super::ongoing::{GenerationEnd, TokenOutbox};
+use super::ongoing::{GenerationEndReason, GenerationProgressChannel};
 use super::shared::{SharedEngineState, SleepState};
 use super::tiers;
 use crate::engine::{
-    CacheEvent, ChainedBlockHash, Engine, Load, Medium, RequestId, SecondaryTier, StepOutcome,
+    CacheEvent, ChainedBlockHash, Engine, EngineStepOutput, Load, Medium, RequestId, SecondaryTier,
     Submission, SubmitError, VllmVersion,
 };
 use crate::publisher::Publisher;
@@ -27,7 +27,7 @@ pub(crate) enum Command {
         /// The engine from which its prefix is to be fetched.
         source: Option<String>,
         received: Instant,
-        outbox: Arc<TokenOutbox>,
+        outbox: Arc<GenerationProgressChannel>,
     },
     /// The secondary tiers have supplied these blocks for a request.
     Fetched(RequestId, Vec<(ChainedBlockHash, SecondaryTier)>),
@@ -47,7 +47,7 @@ pub(crate) struct Driver {
     engine: Engine,
     clock: Clock,
     publisher: Option<Publisher>,
-    outboxes: HashMap<RequestId, Arc<TokenOutbox>>,
+    outboxes: HashMap<RequestId, Arc<GenerationProgressChannel>>,
     fetches: JoinSet<()>,
 }
 
@@ -134,7 +134,7 @@ impl Driver {
 
     /// Waits for the step's duration and delivers its results. vLLM publishes events when a step is
     /// scheduled (0.10) or done (0.32), in both cases before its tokens.
-    async fn complete_step(&mut self, begin: Duration, outcome: StepOutcome) {
+    async fn complete_step(&mut self, begin: Duration, outcome: EngineStepOutput) {
         self.update_state(outcome.load);
         if let Some(observe) = &self.shared.config.on_step {
             observe(&self.shared.config.name, &outcome.events);
@@ -226,7 +226,7 @@ impl Driver {
                     Ok(()) => {
                         self.outboxes.insert(id, outbox);
                     }
-                    Err(_) => outbox.end(GenerationEnd::Refused),
+                    Err(_) => outbox.end(GenerationEndReason::Refused),
                 }
             }
             Command::Fetched(id, blocks) => {
@@ -261,7 +261,7 @@ impl Driver {
         now: Duration,
         submission: Submission,
         source: Option<String>,
-        outbox: &Arc<TokenOutbox>,
+        outbox: &Arc<GenerationProgressChannel>,
     ) -> Result<(), SubmitError> {
         let tiers = &self.shared.config.tiers;
         if tiers.folder.is_none() && (tiers.p2p_port.is_none() || source.is_none()) {
@@ -285,7 +285,7 @@ impl Driver {
 
     async fn restart(&mut self) -> Result<()> {
         for (_, outbox) in self.outboxes.drain() {
-            outbox.end(GenerationEnd::Cut);
+            outbox.end(GenerationEndReason::Cut);
         }
         self.engine = Engine::new(&self.shared.config.engine)?;
         if let Some(publisher) = &mut self.publisher {
@@ -323,7 +323,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         for outbox in self.outboxes.values() {
-            outbox.end(GenerationEnd::Cut);
+            outbox.end(GenerationEndReason::Cut);
         }
     }
 }

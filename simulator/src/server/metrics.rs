@@ -11,10 +11,10 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use super::DisaggregationMode;
-use super::ongoing::GenerationEnd;
+use super::ongoing::GenerationEndReason;
 use super::rank::Rank;
 use super::shared::{SharedEngineState, SleepState};
-use crate::engine::{FirstTokenStats, Load, Totals, VllmVersion};
+use crate::engine::{CumulativeEngineCounters, FirstTokenStats, Load, VllmVersion};
 
 /// Upper bounds in seconds.
 const FIRST_TOKEN: [f64; 22] = [
@@ -63,12 +63,12 @@ impl RequestMetrics {
         metrics
     }
 
-    pub(crate) fn ended(&self, end: Option<GenerationEnd>, by_stop: bool) {
+    pub(crate) fn ended(&self, end: Option<GenerationEndReason>, by_stop: bool) {
         match end {
-            Some(GenerationEnd::Complete) if by_stop => self.count("stop", 1),
-            Some(GenerationEnd::Complete) => self.count("length", 1),
-            Some(GenerationEnd::Refused) => {}
-            Some(GenerationEnd::Cut) | None => self.count("abort", 1),
+            Some(GenerationEndReason::Complete) if by_stop => self.count("stop", 1),
+            Some(GenerationEndReason::Complete) => self.count("length", 1),
+            Some(GenerationEndReason::Refused) => {}
+            Some(GenerationEndReason::Cut) | None => self.count("abort", 1),
         }
     }
 
@@ -213,7 +213,7 @@ fn register_capacity(registry: &mut Registry, load: Load, requests: &RequestMetr
 }
 
 /// Where the tokens of prompts came from.
-fn register_sources(registry: &mut Registry, totals: &Totals, has_tiers: bool) {
+fn register_sources(registry: &mut Registry, totals: &CumulativeEngineCounters, has_tiers: bool) {
     let cached = totals.cached;
     let (all, only_cached) = (
         "vllm:prompt_tokens_by_source",

@@ -27,7 +27,7 @@ pub(crate) struct OngoingRequest {
     /// Set if the request has `return_token_ids`.
     pub(crate) prompt_ids: Option<Vec<u32>>,
     pub(crate) prompt_tokens: usize,
-    pub(crate) outbox: Arc<TokenOutbox>,
+    pub(crate) outbox: Arc<GenerationProgressChannel>,
     pub(crate) began: Instant,
 }
 
@@ -60,7 +60,7 @@ impl OngoingRequest {
         self.shared.thawed().await;
         if matches!(
             progress.end,
-            Some(GenerationEnd::Cut | GenerationEnd::Refused)
+            Some(GenerationEndReason::Cut | GenerationEndReason::Refused)
         ) {
             return Err(InterruptionCause::Cut);
         }
@@ -111,7 +111,7 @@ impl Drop for OngoingRequest {
                 cached: first.cached,
                 source: named_source(self.params.kv_transfer_params.as_ref()),
                 generated_tokens: progress.generated,
-                complete: progress.end == Some(GenerationEnd::Complete),
+                complete: progress.end == Some(GenerationEndReason::Complete),
             });
         }
     }
@@ -120,7 +120,7 @@ impl Drop for OngoingRequest {
 /// The progress of one request. Unsent tokens are counted, not queued, so a slow client does not
 /// block the engine.
 #[derive(Debug, Default)]
-pub(crate) struct TokenOutbox {
+pub(crate) struct GenerationProgressChannel {
     progress: Mutex<Progress>,
     changed: Notify,
     cancelled: AtomicBool,
@@ -131,29 +131,29 @@ pub(crate) struct Progress {
     pub(crate) generated: usize,
     /// Known from the first token on.
     pub(crate) first: Option<FirstTokenStats>,
-    pub(crate) end: Option<GenerationEnd>,
+    pub(crate) end: Option<GenerationEndReason>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GenerationEnd {
+pub(crate) enum GenerationEndReason {
     Complete,
     Refused,
     /// The engine stopped or restarted.
     Cut,
 }
 
-impl TokenOutbox {
+impl GenerationProgressChannel {
     pub(crate) fn add(&self, token: &GeneratedToken) {
         self.update(|progress| {
             progress.generated += 1;
             progress.first = progress.first.or(token.first);
             if token.last {
-                progress.end = Some(GenerationEnd::Complete);
+                progress.end = Some(GenerationEndReason::Complete);
             }
         });
     }
 
-    pub(crate) fn end(&self, end: GenerationEnd) {
+    pub(crate) fn end(&self, end: GenerationEndReason) {
         self.update(|progress| progress.end = progress.end.or(Some(end)));
     }
 

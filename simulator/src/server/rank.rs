@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::driver::Command;
 use super::metrics::RequestMetrics;
 use super::tiers::P2p;
-use crate::engine::{Load, Totals};
+use crate::engine::{CumulativeEngineCounters, Load};
 use crate::publisher::{Publisher, PublisherConfig};
 
 pub(crate) struct Rank {
@@ -19,16 +19,16 @@ pub(crate) struct Rank {
     pub(crate) subscribed: watch::Sender<bool>,
     pub(crate) request_metrics: RequestMetrics,
     pub(crate) in_flight: AtomicUsize,
-    state: Mutex<State>,
+    state: Mutex<RankMetricsSnapshot>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct State {
+pub(crate) struct RankMetricsSnapshot {
     pub(crate) load: Load,
-    pub(crate) totals: Totals,
+    pub(crate) totals: CumulativeEngineCounters,
     /// What the metrics show. vLLM updates them when a step ends, so an engine looks idle during
     /// the first step of a long prompt.
-    pub(crate) reported: (Load, Totals),
+    pub(crate) reported: (Load, CumulativeEngineCounters),
     /// The sequence number of the next event message.
     pub(crate) sequence: u64,
 }
@@ -51,7 +51,7 @@ impl Rank {
         }
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, RankMetricsSnapshot> {
         self.state.lock().expect("nothing panics with it")
     }
 

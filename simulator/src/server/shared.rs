@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::SimConfig;
 use super::disaggregation::PendingKvTransfers;
 use super::driver::Command;
-use super::rank::{Rank, State};
+use super::rank::{Rank, RankMetricsSnapshot};
 use crate::engine::{CachedTokens, Lora};
 use crate::unix_time;
 
@@ -187,7 +187,8 @@ impl SharedEngineState {
     }
 
     pub(crate) fn stats(&self) -> Stats {
-        let states: Vec<State> = self.ranks.iter().map(|rank| *rank.state()).collect();
+        let states: Vec<RankMetricsSnapshot> =
+            self.ranks.iter().map(|rank| *rank.state()).collect();
         let loads = || states.iter().map(|state| state.load);
         let totals = || states.iter().map(|state| state.totals);
         let p2p = self.ranks.iter().filter_map(|rank| rank.p2p.as_ref());

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use simulator::engine::{
-    Calibration, ConfigError, Engine, EngineConfig, Extras, Lora, StepOutcome, Submission,
+    ConfigError, Engine, EngineConfig, EngineStepOutput, Extras, Lora, StepCostModel, Submission,
     SubmitError,
 };
 
 /// No time passes but one second per step, so steps are easy to count.
-const STEPS: Calibration = Calibration {
+const STEPS: StepCostModel = StepCostModel {
     request: 0.0,
     request_per_token: 0.0,
     step: 1.0,
@@ -49,7 +49,7 @@ fn step(engine: &mut Engine) -> Vec<u64> {
         .collect()
 }
 
-fn outcome(engine: &mut Engine) -> StepOutcome {
+fn outcome(engine: &mut Engine) -> EngineStepOutput {
     engine.step(Duration::ZERO).expect("somebody runs or waits")
 }
 

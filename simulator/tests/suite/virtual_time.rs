@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use simulator::engine::{Engine, EngineConfig, Extras, FirstTokenStats, StepOutcome, Submission};
+use simulator::engine::{
+    Engine, EngineConfig, EngineStepOutput, Extras, FirstTokenStats, Submission,
+};
 
 /// What happens next.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +22,7 @@ struct Simulation {
     scheduled: u64,
     engines: Vec<Engine>,
     /// The step that each engine is in.
-    steps: Vec<Option<StepOutcome>>,
+    steps: Vec<Option<EngineStepOutput>>,
     firsts: Vec<FirstTokenStats>,
     finished: usize,
     blocks_told: usize,

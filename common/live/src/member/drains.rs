@@ -22,13 +22,13 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 pub type DrainUpdatesByScorer = BTreeMap<String, Arc<v1::DrainNews>>;
 
 #[derive(Debug)]
-pub(super) struct DrainChannels {
+pub(super) struct DrainWatchSenders {
     pub(super) report: watch::Sender<Option<v1::DrainReport>>,
     updates: watch::Sender<DrainUpdatesByScorer>,
     own_hub: Option<Arc<LiveViewHub>>,
 }
 
-impl DrainChannels {
+impl DrainWatchSenders {
     pub(super) fn new(own_hub: Option<Arc<LiveViewHub>>) -> Self {
         Self {
             report: watch::Sender::default(),

@@ -18,21 +18,21 @@ use tokio::sync::mpsc;
 use super::SharedMemberState;
 use super::link::{LinkEvent, StreamToScorer};
 
-pub struct PickerExchange {
+pub struct PickerUpdateExchange {
     member: Arc<SharedMemberState>,
     events: mpsc::Receiver<LinkEvent>,
     group: u64,
     /// The pickers at each joined scorer.
     lists: Vec<(Arc<StreamToScorer>, Vec<v1::JoinedPicker>)>,
     /// By the id of each other picker of the group.
-    paths: BTreeMap<u64, RelayPath>,
+    paths: BTreeMap<u64, RelayPathToPicker>,
     /// The number of this picker's last changes.
     sequence: u64,
     /// The number of the last changes that were received, for each picker whose part is known.
     received: BTreeMap<u64, u64>,
 }
 
-struct RelayPath {
+struct RelayPathToPicker {
     link: Arc<StreamToScorer>,
     /// The epochs of this picker and of the other one at that scorer.
     epochs: (u64, u64),
@@ -40,12 +40,12 @@ struct RelayPath {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExchangeEvent {
+pub enum PeerPickerEvent {
     /// Replaces all that is known of the sender's part.
     Whole(ReceivedUpdate),
     /// Follows the sender's whole part or its last changes, without a gap.
     Changes(ReceivedUpdate),
-    /// See [`PickerExchange::send_to`].
+    /// See [`PickerUpdateExchange::send_to`].
     Direct(ReceivedUpdate),
     /// No scorer has the picker with this id any more, and its part has ended.
     Ended(u64),
@@ -59,7 +59,7 @@ pub struct ReceivedUpdate {
     pub sent_at: Instant,
 }
 
-impl PickerExchange {
+impl PickerUpdateExchange {
     pub(crate) fn new(
         member: Arc<SharedMemberState>,
         events: mpsc::Receiver<LinkEvent>,
@@ -98,7 +98,7 @@ impl PickerExchange {
 
     /// Waits for the next message of any scorer. [`others`](Self::others) may have changed even if the
     /// result is empty. Cancel-safe.
-    pub async fn receive(&mut self) -> Vec<ExchangeEvent> {
+    pub async fn receive(&mut self) -> Vec<PeerPickerEvent> {
         // The member's shared state has a sender, so the channel never closes.
         let Some(event) = self.events.recv().await else {
             return std::future::pending().await;
@@ -128,7 +128,7 @@ impl PickerExchange {
         self.received.retain(|picker, _| {
             let is_reached = self.paths.contains_key(picker);
             if !is_reached {
-                received.push(ExchangeEvent::Ended(*picker));
+                received.push(PeerPickerEvent::Ended(*picker));
             }
             is_reached
         });
@@ -179,7 +179,7 @@ impl PickerExchange {
         kind: EnvelopeKind,
         content: &Bytes,
         urgent: bool,
-        is_recipient: impl Fn(u64, &RelayPath) -> bool,
+        is_recipient: impl Fn(u64, &RelayPathToPicker) -> bool,
     ) {
         for (link, _) in &self.lists {
             let to: Vec<_> = self
@@ -207,7 +207,7 @@ impl PickerExchange {
         }
     }
 
-    fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<ExchangeEvent> {
+    fn accept(&mut self, envelope: v1::Envelope, received_at: Instant) -> Option<PeerPickerEvent> {
         let kind = EnvelopeKind::try_from(envelope.kind).ok()?;
         let update = ReceivedUpdate {
             from: envelope.from,
@@ -218,14 +218,14 @@ impl PickerExchange {
         let sequence = envelope.sequence;
         let last = self.received.get(&update.from).copied();
         match kind {
-            EnvelopeKind::Direct => Some(ExchangeEvent::Direct(update)),
+            EnvelopeKind::Direct => Some(PeerPickerEvent::Direct(update)),
             EnvelopeKind::Whole if last.is_none_or(|last| sequence >= last) => {
                 self.received.insert(update.from, sequence);
-                Some(ExchangeEvent::Whole(update))
+                Some(PeerPickerEvent::Whole(update))
             }
             EnvelopeKind::Changes if last.is_some() && last == sequence.checked_sub(1) => {
                 self.received.insert(update.from, sequence);
-                Some(ExchangeEvent::Changes(update))
+                Some(PeerPickerEvent::Changes(update))
             }
             EnvelopeKind::Whole | EnvelopeKind::Changes => None,
         }
@@ -253,9 +253,9 @@ impl PickerExchange {
 
                 let epochs = (own.epoch, picker.epoch);
                 let is_same =
-                    |old: &&RelayPath| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
+                    |old: &&RelayPathToPicker| Arc::ptr_eq(&old.link, link) && old.epochs == epochs;
                 let unchanged = self.paths.get(&picker.id).filter(is_same);
-                paths.entry(picker.id).or_insert_with(|| RelayPath {
+                paths.entry(picker.id).or_insert_with(|| RelayPathToPicker {
                     link: Arc::clone(link),
                     epochs,
                     needs_whole: unchanged.is_none_or(|old| old.needs_whole),

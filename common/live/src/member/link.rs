@@ -55,7 +55,7 @@ pub(crate) struct StreamToScorer {
     overflowed: CancellationToken,
 }
 
-/// What a picker's [`PickerExchange`](crate::PickerExchange) learns from its links.
+/// What a picker's [`PickerUpdateExchange`](crate::PickerUpdateExchange) learns from its links.
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     Received {

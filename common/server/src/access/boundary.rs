@@ -9,7 +9,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, Request};
 
 use super::{Denied, NeededRight, Right};
-use crate::listener::ClientInfo;
+use crate::listener::ConnectionPeerIdentity;
 
 /// This machine's name, or an empty text if the system does not tell it.
 static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
@@ -27,7 +27,10 @@ pub(super) struct ForeignHostMarker;
 
 impl ForeignHostMarker {
     pub(super) fn mark<B>(request: &mut Request<B>) {
-        let remote_address = request.extensions().get().and_then(ClientInfo::address);
+        let remote_address = request
+            .extensions()
+            .get()
+            .and_then(ConnectionPeerIdentity::address);
         if is_over_loopback(remote_address) && !is_local_request(request) {
             request.extensions_mut().insert(Self);
         }
@@ -46,7 +49,10 @@ impl RequestOriginCheck {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
         let path = request.uri().path();
         let headers = request.headers();
-        let remote_address = request.extensions().get().and_then(ClientInfo::address);
+        let remote_address = request
+            .extensions()
+            .get()
+            .and_then(ConnectionPeerIdentity::address);
 
         let is_public = matches!(path, "/healthz" | "/readyz" | "/metrics")
             || path.starts_with("/grpc.health.v1.Health/");
@@ -69,7 +75,10 @@ impl RequestOriginCheck {
 
 /// HTTP/2 has the host in the URI's authority.
 fn is_local_request<B>(request: &Request<B>) -> bool {
-    let remote_address = request.extensions().get().and_then(ClientInfo::address);
+    let remote_address = request
+        .extensions()
+        .get()
+        .and_then(ConnectionPeerIdentity::address);
     is_local(remote_address, request.headers())
         && request.uri().authority().is_none_or(names_this_machine)
 }
@@ -145,7 +154,7 @@ mod tests {
             }
         }
         let peer = SocketAddr::new(peer.parse().unwrap(), 1);
-        let request = request.extension(ClientInfo::new(Some(peer)));
+        let request = request.extension(ConnectionPeerIdentity::new(Some(peer)));
         let needed: NeededRight = |method, _| match *method {
             Method::GET => Some(Right::Ask),
             _ => Some(Right::Write),
@@ -216,7 +225,8 @@ mod tests {
             ("::ffff:127.0.0.6", "localhost:50051", false),
         ] {
             let uri = format!("http://{authority}/kvatlas.v1.Scorer/Score");
-            let client = ClientInfo::new(Some(SocketAddr::new(peer.parse().unwrap(), 1)));
+            let client =
+                ConnectionPeerIdentity::new(Some(SocketAddr::new(peer.parse().unwrap(), 1)));
             let mut request = Request::post(&uri).extension(client).body(()).unwrap();
 
             ForeignHostMarker::mark(&mut request);

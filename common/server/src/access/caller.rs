@@ -10,12 +10,12 @@ use axum::http::{Extensions, HeaderMap};
 use super::boundary::ForeignHostMarker;
 use super::{Client, Right, is_local};
 use crate::audit::AUDIT;
-use crate::listener::ClientInfo;
+use crate::listener::ConnectionPeerIdentity;
 
 /// The sender of an HTTP or gRPC request. Also an axum extractor.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    connection: ClientInfo,
+    connection: ConnectionPeerIdentity,
     /// `None` unless the request was authorized against a list of clients.
     client: Option<Client>,
     is_local: bool,
@@ -25,7 +25,7 @@ impl Caller {
     /// From the extensions of a request that came through a [`Listener`](crate::listener::Listener).
     #[must_use]
     pub fn of(extensions: &Extensions) -> Self {
-        let connection: ClientInfo = extensions.get().cloned().unwrap_or_default();
+        let connection: ConnectionPeerIdentity = extensions.get().cloned().unwrap_or_default();
         Self {
             is_local: is_local(connection.address(), &HeaderMap::new())
                 && extensions.get::<ForeignHostMarker>().is_none(),

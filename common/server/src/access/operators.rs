@@ -44,7 +44,7 @@ pub fn check_operator(caller: &Caller, networks: &[IpNet]) -> Result<(), Denied>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::listener::ClientInfo;
+    use crate::listener::ConnectionPeerIdentity;
 
     #[test]
     fn operator_calls_require_operator_network_or_loopback() {
@@ -53,7 +53,7 @@ mod tests {
             networks: Arc::new(["10.0.0.0/8".parse().unwrap()]),
         };
         let check = |path: &str, client: &str| {
-            let client = ClientInfo::new(client.parse().ok());
+            let client = ConnectionPeerIdentity::new(client.parse().ok());
             let request = Request::post(path).extension(client).body(()).unwrap();
             calls.check(&request)
         };

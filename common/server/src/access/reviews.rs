@@ -42,7 +42,7 @@ const IDLE_TTL: Duration = Duration::from_secs(3600);
 const TOKENS_MAX: usize = 4096;
 const CONCURRENT_RENEWALS_MAX: usize = 64;
 
-/// The limits of each [`ReviewQueue`].
+/// The limits of each [`TokenReviewLimiter`].
 const QUEUED_TOKENS_MAX: usize = 1024;
 const CONCURRENT_REVIEWS_MAX: usize = 8;
 const LONG_WAITS_MAX: usize = 128;
@@ -50,32 +50,32 @@ const LONG_WAITS_MAX: usize = 128;
 type TokenDigest = [u8; 32];
 
 /// The reviews of one process. Its ports share them, so a client of one port is known at all.
-pub struct TokenReviews {
+pub struct TokenReviewCache {
     account_of_token: AccountOfToken,
-    by_token: Mutex<HashMap<TokenDigest, TokenEntry>>,
+    by_token: Mutex<HashMap<TokenDigest, TokenReviewCacheEntry>>,
     /// New tokens that claim a listed account, so that a rotated one does not queue behind all others.
-    listed: ReviewQueue,
-    unlisted: ReviewQueue,
+    listed: TokenReviewLimiter,
+    unlisted: TokenReviewLimiter,
     renewals: Semaphore,
     failure: Diagnoses,
 }
 
 /// The first reviews of new tokens.
-struct ReviewQueue {
+struct TokenReviewLimiter {
     tokens: Arc<Semaphore>,
     reviews: Semaphore,
     calls: LongWaitLimiter,
 }
 
-struct TokenEntry {
-    review: Review,
+struct TokenReviewCacheEntry {
+    review: TokenReviewHandle,
     /// When the token last identified a listed client.
     used_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Clone)]
-struct Review {
+struct TokenReviewHandle {
     state: watch::Receiver<ReviewState>,
     expires_at: Option<Instant>,
     claims_listed_account: bool,
@@ -93,10 +93,10 @@ enum ReviewState {
     },
 }
 
-impl TokenReviews {
+impl TokenReviewCache {
     #[must_use]
     pub fn new(account_of_token: AccountOfToken) -> Arc<Self> {
-        let queue = || ReviewQueue {
+        let queue = || TokenReviewLimiter {
             tokens: Arc::new(Semaphore::new(QUEUED_TOKENS_MAX)),
             reviews: Semaphore::new(CONCURRENT_REVIEWS_MAX),
             calls: LongWaitLimiter::new(LONG_WAITS_MAX),
@@ -146,7 +146,7 @@ impl TokenReviews {
         Ok(client)
     }
 
-    fn queue(&self, claims_listed_account: bool) -> &ReviewQueue {
+    fn queue(&self, claims_listed_account: bool) -> &TokenReviewLimiter {
         if claims_listed_account {
             &self.listed
         } else {
@@ -160,7 +160,7 @@ impl TokenReviews {
         key: TokenDigest,
         token: &str,
         clients: &Clients,
-    ) -> Result<Review, Denied> {
+    ) -> Result<TokenReviewHandle, Denied> {
         let claims = JwtClaims::of(token).unwrap_or_default();
         let time_left = claims.time_left();
         if time_left == Some(Duration::ZERO) {
@@ -169,7 +169,7 @@ impl TokenReviews {
 
         let is_listed = |account: String| clients.with_account(&account).is_some();
         let (sender, state) = watch::channel(ReviewState::Pending);
-        let review = Review {
+        let review = TokenReviewHandle {
             state,
             expires_at: time_left.and_then(|left| Instant::now().checked_add(left)),
             claims_listed_account: claims.account().is_some_and(is_listed),
@@ -187,11 +187,13 @@ impl TokenReviews {
         let mut by_token = self.by_token.lock();
         make_room(&mut by_token);
         // A concurrent call may have begun the same review.
-        let entry = by_token.entry(key).or_insert_with(|| TokenEntry {
-            review,
-            used_at: None,
-            _task: AbortOnDropHandle::new(tokio::spawn(task.run(queued))),
-        });
+        let entry = by_token
+            .entry(key)
+            .or_insert_with(|| TokenReviewCacheEntry {
+                review,
+                used_at: None,
+                _task: AbortOnDropHandle::new(tokio::spawn(task.run(queued))),
+            });
         Ok(entry.review.clone())
     }
 
@@ -212,7 +214,7 @@ impl TokenReviews {
 
 /// Evicts the tokens that have identified no client first, so that strangers displace no client.
 /// Pending reviews stay, and fill at most half of the cache.
-fn make_room(by_token: &mut HashMap<TokenDigest, TokenEntry>) {
+fn make_room(by_token: &mut HashMap<TokenDigest, TokenReviewCacheEntry>) {
     if by_token.len() < TOKENS_MAX {
         return;
     }
@@ -235,7 +237,7 @@ fn no_response(limit: Duration) -> String {
     format!("no response within {limit:?}")
 }
 
-impl Review {
+impl TokenReviewHandle {
     fn is_pending(&self) -> bool {
         *self.state.borrow() == ReviewState::Pending
     }
@@ -263,10 +265,10 @@ impl Review {
 
 /// Reviews one token until it is refused, expired or unused, and then forgets it.
 struct ReviewTask {
-    reviews: Arc<TokenReviews>,
+    reviews: Arc<TokenReviewCache>,
     key: TokenDigest,
     token: String,
-    review: Review,
+    review: TokenReviewHandle,
     sender: watch::Sender<ReviewState>,
 }
 

@@ -71,7 +71,7 @@ struct PrunedSettingsTree {
     removed: BTreeSet<KeyPath>,
 }
 
-struct SettingPath {
+struct PathInPrunedTree {
     /// Keys and positions in the remaining tree.
     current: Vec<Segment>,
     /// The path as the user wrote it: list indexes still count removed elements.
@@ -79,8 +79,8 @@ struct SettingPath {
 }
 
 impl PrunedSettingsTree {
-    fn locate(&self, path: &Path) -> SettingPath {
-        let mut setting = SettingPath {
+    fn locate(&self, path: &Path) -> PathInPrunedTree {
+        let mut setting = PathInPrunedTree {
             current: Vec::new(),
             original: KeyPath::root(),
         };
@@ -109,7 +109,7 @@ impl PrunedSettingsTree {
     /// Records the error that serde's `message` describes, in words for an operator.
     fn report(
         &mut self,
-        setting: &SettingPath,
+        setting: &PathInPrunedTree,
         message: &str,
         defaults: &Value,
         errors: &mut ValidationErrors,
@@ -146,7 +146,7 @@ impl PrunedSettingsTree {
         }
     }
 
-    fn value_mut(&mut self, setting: &SettingPath) -> Option<&mut Value> {
+    fn value_mut(&mut self, setting: &PathInPrunedTree) -> Option<&mut Value> {
         setting
             .current
             .iter()
@@ -158,7 +158,7 @@ impl PrunedSettingsTree {
     }
 
     /// `false` if there is nothing to remove.
-    fn remove(&mut self, mut setting: SettingPath) -> bool {
+    fn remove(&mut self, mut setting: PathInPrunedTree) -> bool {
         let Some(last) = setting.current.pop() else {
             return false;
         };

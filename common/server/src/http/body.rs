@@ -15,13 +15,13 @@ use super::{BoxError, HttpSettings};
 use crate::listener::ConnectionPermit;
 
 /// Reports the state of one request and its response to the connection's permit.
-pub(super) struct RequestActivity {
+pub(super) struct RequestBusyReporter {
     permit: Arc<ConnectionPermit>,
     /// Whether the server has to act, not the client.
     busy: AtomicBool,
 }
 
-impl RequestActivity {
+impl RequestBusyReporter {
     pub(super) fn new(permit: Arc<ConnectionPermit>) -> Self {
         Self {
             permit,
@@ -38,27 +38,27 @@ impl RequestActivity {
     }
 }
 
-impl Drop for RequestActivity {
+impl Drop for RequestBusyReporter {
     fn drop(&mut self) {
         self.set_busy(false);
     }
 }
 
 /// A request body that fails when the whole body, or its next chunk, is late.
-pub(super) struct RequestBody {
+pub(super) struct TimeLimitedRequestBody {
     inner: Incoming,
-    exchange: Arc<RequestActivity>,
+    exchange: Arc<RequestBusyReporter>,
     body_timeout: Duration,
     piece_timeout: Duration,
     deadline: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
-impl RequestBody {
+impl TimeLimitedRequestBody {
     /// Call when the request head has arrived: the timeouts start here.
     pub(super) fn new(
         inner: Incoming,
-        exchange: Arc<RequestActivity>,
+        exchange: Arc<RequestBusyReporter>,
         settings: &HttpSettings,
     ) -> Self {
         exchange.set_busy(inner.is_end_stream());
@@ -91,7 +91,7 @@ impl RequestBody {
     }
 }
 
-impl Body for RequestBody {
+impl Body for TimeLimitedRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -136,19 +136,19 @@ impl Body for RequestBody {
 
 /// A response body. The server counts as busy while the next chunk is pending. Otherwise the
 /// connection is waiting for the client to read.
-pub(super) struct ResponseBody<B> {
+pub(super) struct BusyReportingResponseBody<B> {
     inner: B,
-    exchange: Arc<RequestActivity>,
+    exchange: Arc<RequestBusyReporter>,
 }
 
-impl<B> ResponseBody<B> {
-    pub(super) fn new(inner: B, exchange: Arc<RequestActivity>) -> Self {
+impl<B> BusyReportingResponseBody<B> {
+    pub(super) fn new(inner: B, exchange: Arc<RequestBusyReporter>) -> Self {
         exchange.set_busy(false);
         Self { inner, exchange }
     }
 }
 
-impl<B: Body + Unpin> Body for ResponseBody<B> {
+impl<B: Body + Unpin> Body for BusyReportingResponseBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 

@@ -41,7 +41,7 @@ pub(super) struct ConnectionDeadlines {
 /// delays no other connection.
 pub struct Connection {
     io: ConnectionIo,
-    client: ClientInfo,
+    client: ConnectionPeerIdentity,
     permit: Arc<ConnectionPermit>,
     preface_bytes_missing: usize,
     stop: CancellationToken,
@@ -80,7 +80,7 @@ impl Connection {
         };
 
         let mut connection = Self {
-            client: ClientInfo::new(tcp.peer_addr().ok()),
+            client: ConnectionPeerIdentity::new(tcp.peer_addr().ok()),
             io: match acceptor {
                 Some(acceptor) => ConnectionIo::Handshake(Box::new(acceptor.accept(tcp))),
                 None => ConnectionIo::Open(Either::Left(tcp)),
@@ -98,7 +98,7 @@ impl Connection {
     }
 
     #[must_use]
-    pub fn client(&self) -> &ClientInfo {
+    pub fn client(&self) -> &ConnectionPeerIdentity {
         &self.client
     }
 
@@ -198,7 +198,7 @@ impl Connection {
 }
 
 /// Warns once per process. Clients see only a closed connection, and keep retrying.
-fn warn_of_client(client: &ClientInfo, seen: &str, expected: &str) {
+fn warn_of_client(client: &ConnectionPeerIdentity, seen: &str, expected: &str) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         let client = client.address().map(tracing::field::display);
@@ -263,22 +263,22 @@ impl AsyncWrite for Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = ClientInfo;
+    type ConnectInfo = ConnectionPeerIdentity;
 
-    fn connect_info(&self) -> ClientInfo {
+    fn connect_info(&self) -> ConnectionPeerIdentity {
         self.client.clone()
     }
 }
 
 /// The client of a connection. Every request over HTTP and gRPC has it among its extensions.
 #[derive(Clone, Debug, Default)]
-pub struct ClientInfo {
+pub struct ConnectionPeerIdentity {
     address: Option<SocketAddr>,
     /// Known after the TLS handshake.
     certificate_names: Arc<OnceLock<Vec<String>>>,
 }
 
-impl ClientInfo {
+impl ConnectionPeerIdentity {
     pub(crate) fn new(address: Option<SocketAddr>) -> Self {
         Self {
             address,

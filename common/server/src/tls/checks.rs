@@ -47,7 +47,7 @@ pub(super) enum CertificateUsage {
 pub(super) type PemFile<'a> = (&'a Path, &'a [CertificateDer<'a>]);
 
 #[derive(Default)]
-pub(super) struct CertificateChecks {
+pub(super) struct CertificateCheckResults {
     expiries: Vec<Expiry>,
     /// The file, and the time from which its whole chain is valid.
     start: Option<(String, ASN1Time)>,
@@ -61,7 +61,7 @@ struct Expiry {
     advice: &'static str,
 }
 
-impl CertificateChecks {
+impl CertificateCheckResults {
     /// Also sets the metric of each file.
     pub(super) fn new(
         usage: CertificateUsage,
@@ -285,12 +285,12 @@ mod tests {
         params
     }
 
-    fn checks_of(params: &CertificateParams, usage: CertificateUsage) -> CertificateChecks {
+    fn checks_of(params: &CertificateParams, usage: CertificateUsage) -> CertificateCheckResults {
         let chain = [params
             .self_signed(&KeyPair::generate().unwrap())
             .unwrap()
             .into()];
-        CertificateChecks::new(usage, Some((Path::new("tls.crt"), &chain)), None)
+        CertificateCheckResults::new(usage, Some((Path::new("tls.crt"), &chain)), None)
     }
 
     /// An authority, and a certificate of it that lasts much longer. All have the same name.
@@ -324,7 +324,7 @@ mod tests {
         let subjects = |chain: &[CertificateDer<'static>],
                         authorities: &[CertificateDer<'static>]| {
             let own = Some((Path::new("tls.crt"), chain));
-            let checks = CertificateChecks::new(
+            let checks = CertificateCheckResults::new(
                 CertificateUsage::Server,
                 own,
                 Some((Path::new("ca.crt"), authorities)),
@@ -388,7 +388,8 @@ mod tests {
             ),
         ] {
             let own = Some((Path::new("tls.crt"), &chain[..length]));
-            let checks = CertificateChecks::new(usage, own, Some((Path::new("ca.crt"), &roots)));
+            let checks =
+                CertificateCheckResults::new(usage, own, Some((Path::new("ca.crt"), &roots)));
             let found = checks.findings_at(END).pop().map(|found| found.subject);
             assert_eq!(found.as_deref(), expected);
         }

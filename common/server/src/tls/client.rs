@@ -14,7 +14,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
-use super::checks::{CertificateChecks, CertificateUsage};
+use super::checks::{CertificateCheckResults, CertificateUsage};
 use super::{TlsError, certificates, private_key, read};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
@@ -47,7 +47,7 @@ pub fn read_system_authorities() -> Vec<CertificateDer<'static>> {
 
 /// Files in PEM form. Changed ones are used from the next connection on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClientTls {
+pub struct ClientTlsPaths {
     /// The authority that must have issued server certificates. `None` trusts the system's
     /// authorities.
     pub authority: Option<PathBuf>,
@@ -55,18 +55,18 @@ pub struct ClientTls {
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// Opens each connection with the current contents of the [`ClientTls`] files. Clones share their
+/// Opens each connection with the current contents of the [`ClientTlsPaths`] files. Clones share their
 /// state. It checks the files in a task, so it must be made within a Tokio runtime.
 #[derive(Clone, Debug)]
 pub struct TlsClient {
-    files: Arc<ClientFiles>,
+    files: Arc<ClientTlsConfigCache>,
 }
 
 impl TlsClient {
     /// Use within a Tokio runtime.
     #[must_use]
-    pub fn new(tls: ClientTls) -> Self {
-        let files = Arc::new(ClientFiles {
+    pub fn new(tls: ClientTlsPaths) -> Self {
+        let files = Arc::new(ClientTlsConfigCache {
             _reporting: AbortOnDropHandle::new(tokio::spawn(tls.clone().report_findings())),
             tls,
             last: Mutex::default(),
@@ -93,7 +93,7 @@ impl TlsClient {
     }
 }
 
-impl ClientTls {
+impl ClientTlsPaths {
     /// The faults of the files that will make handshakes fail. A file that cannot be read has none.
     pub async fn findings(&self) -> Vec<Diagnosis> {
         let own_file = self
@@ -105,7 +105,7 @@ impl ClientTls {
         let authorities = certificates_in(authority_file).await;
 
         let own = own_file.zip(chain.as_deref());
-        CertificateChecks::new(
+        CertificateCheckResults::new(
             CertificateUsage::Client,
             own,
             authority_file.zip(authorities.as_deref()),
@@ -158,8 +158,8 @@ async fn certificates_in(file: Option<&Path>) -> Option<Vec<CertificateDer<'stat
 }
 
 #[derive(Debug)]
-struct ClientFiles {
-    tls: ClientTls,
+struct ClientTlsConfigCache {
+    tls: ClientTlsPaths,
     last: Mutex<Option<Arc<ClientConfig>>>,
     /// One read at a time, because each that hangs keeps a thread.
     reading: Arc<Semaphore>,
@@ -167,7 +167,7 @@ struct ClientFiles {
     _reporting: AbortOnDropHandle<()>,
 }
 
-impl ClientFiles {
+impl ClientTlsConfigCache {
     /// As [`Self::read`], but also falls back while the files hang.
     async fn current(self: &Arc<Self>) -> Result<Arc<ClientConfig>, TlsError> {
         let Some(last) = self.last.lock().clone() else {
@@ -217,7 +217,7 @@ impl ClientFiles {
 
 /// Reports broken files before a connection needs them. Ends when the client and its channels are
 /// dropped.
-async fn check_files(files: Weak<ClientFiles>) {
+async fn check_files(files: Weak<ClientTlsConfigCache>) {
     loop {
         tokio::time::sleep(CERTIFICATE_INTERVAL).await;
         let Some(files) = files.upgrade() else { return };
@@ -236,10 +236,14 @@ mod tests {
         let made = std::process::Command::new("mkfifo").arg(&path).status();
         assert!(made.unwrap().success());
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let last = Arc::new(runtime.block_on(ClientTls::default().config()).unwrap());
+        let last = Arc::new(
+            runtime
+                .block_on(ClientTlsPaths::default().config())
+                .unwrap(),
+        );
 
         let current = runtime.block_on(async {
-            let client = TlsClient::new(ClientTls {
+            let client = TlsClient::new(ClientTlsPaths {
                 authority: Some(path),
                 identity: None,
             });

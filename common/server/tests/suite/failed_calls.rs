@@ -4,12 +4,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::failed_calls::{CallKind, FailedCalls, note_counted};
+use common_server::failed_calls::{CallKind, FailedCallCounters, note_counted};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-fn counting_picks() -> (FailedCalls, Arc<Mutex<Vec<u16>>>) {
-    let calls = FailedCalls::default();
+fn counting_picks() -> (FailedCallCounters, Arc<Mutex<Vec<u16>>>) {
+    let calls = FailedCallCounters::default();
     let statuses = Arc::<Mutex<Vec<u16>>>::default();
     let counted = Arc::clone(&statuses);
     calls.register("/pick", CallKind::Pick, move |status, _| {

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use axum::body::{Body as HttpBody, Bytes};
 use axum::http::{Request, Response};
-use common_server::access::{AccountOfToken, AllowedClients, RefusableBody, Right, TokenReviews};
+use common_server::access::{
+    AccountOfToken, AllowedClients, RefusableBody, Right, TokenReviewCache,
+};
 use futures::FutureExt;
 use hyper::body::Frame;
 use tempfile::NamedTempFile;
@@ -36,7 +38,7 @@ async fn open<B: RefusableBody>(list: &str, silent: fn() -> B) -> OpenCall<B> {
     let allowed = AllowedClients::load(
         clients.path(),
         |_, _| Some(Right::Write),
-        TokenReviews::new(account),
+        TokenReviewCache::new(account),
     );
     let allowed = allowed.await.unwrap();
 

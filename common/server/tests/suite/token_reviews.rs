@@ -9,7 +9,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use common_server::access::{AllowedClients, Right, TokenReviews};
+use common_server::access::{AllowedClients, Right, TokenReviewCache};
 use common_server::diagnosis;
 use futures::future::join_all;
 use futures::{FutureExt, stream};
@@ -70,7 +70,7 @@ impl Port {
         std::fs::write(&file, "ask service-account jobs/scheduler\n").unwrap();
         let api_server = Arc::new(Mutex::new(ApiServer::Answers));
         let current = Arc::clone(&api_server);
-        let reviews = TokenReviews::new(Arc::new(move |token| {
+        let reviews = TokenReviewCache::new(Arc::new(move |token| {
             review(*current.lock(), token).boxed()
         }));
         let clients = AllowedClients::load(file.path(), |_, _| Some(Right::Ask), reviews).await;

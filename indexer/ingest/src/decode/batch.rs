@@ -3,12 +3,12 @@
 use proto_model::{EngineHash, Medium, Timestamp};
 use rmp::Marker;
 
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::forms::{Event, read_event};
 use super::reader::{MsgpackReader, ScratchBuffers, name};
 use super::tier::read_tier;
 use super::{
-    BatchError, BlockRemoved, BlockStored, DecodeLimits, EventError, EventProblem, FieldError,
+    BatchError, BlockRemoved, BlockStored, DecodeLimits, EventError, EventErrorKind, FieldError,
     value,
 };
 
@@ -21,7 +21,7 @@ const WIDE_BYTES: usize = 9;
 
 /// What a batch says besides its events.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BatchSummary {
+pub struct DecodedBatchMetadata {
     pub timestamp: Timestamp,
     pub data_parallel_rank: Option<u32>,
     /// The events that could not be used, in order. If there are any, the publisher's
@@ -56,7 +56,7 @@ pub fn decode_batch(
     limits: &DecodeLimits,
     spare: &mut ScratchBuffers,
     visit: impl FnMut(DecodedItem<'_>),
-) -> Result<BatchSummary, BatchError> {
+) -> Result<DecodedBatchMetadata, BatchError> {
     if payload.is_empty() {
         return Err(BatchError::Empty);
     }
@@ -68,7 +68,7 @@ pub fn decode_batch(
     }
 
     let mut reader = MsgpackReader::new(payload, limits, spare);
-    let mut fields = BatchFields {
+    let mut fields = PartlyDecodedBatch {
         visit,
         timestamp: None,
         rank: None,
@@ -117,7 +117,7 @@ fn is_time(name: &[u8]) -> bool {
     clippy::cast_precision_loss,
     reason = "a double's precision is what engines send"
 )]
-fn read_time(reader: &mut MsgpackReader<'_>) -> Result<Timestamp, DecodeFailure> {
+fn read_time(reader: &mut MsgpackReader<'_>) -> Result<Timestamp, BatchOrEventError> {
     let marker = reader.marker()?;
     let seconds = match marker {
         Marker::F64 => f64::from_bits(reader.u64()?),
@@ -136,22 +136,22 @@ fn read_time(reader: &mut MsgpackReader<'_>) -> Result<Timestamp, DecodeFailure>
 }
 
 /// A fault outside any event concerns a field of the batch.
-fn into_batch_error(fault: DecodeFailure) -> BatchError {
+fn into_batch_error(fault: BatchOrEventError) -> BatchError {
     let problem = match fault {
-        DecodeFailure::Payload(error) => return *error,
-        DecodeFailure::Event(problem) => *problem,
+        BatchOrEventError::Payload(error) => return *error,
+        BatchOrEventError::Event(problem) => *problem,
     };
     match problem {
-        EventProblem::Field(error) => BatchError::Field(error),
-        EventProblem::NotAnEvent { found } => BatchError::NotABatch { found },
-        EventProblem::NoTag | EventProblem::UnknownTag { .. } => {
+        EventErrorKind::Field(error) => BatchError::Field(error),
+        EventErrorKind::NotAnEvent { found } => BatchError::NotABatch { found },
+        EventErrorKind::NoTag | EventErrorKind::UnknownTag { .. } => {
             BatchError::NotABatch { found: "value" }
         }
     }
 }
 
 /// The fields of the batch that have been read so far.
-struct BatchFields<V> {
+struct PartlyDecodedBatch<V> {
     visit: V,
     timestamp: Option<Timestamp>,
     rank: Option<u32>,
@@ -160,8 +160,8 @@ struct BatchFields<V> {
     unknown_fields: u32,
 }
 
-impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
-    fn read(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
+    fn read(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         let marker = reader.marker()?;
         if let Some(length) = reader.array_length(marker)? {
             for field in 0..length {
@@ -192,17 +192,17 @@ impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
         Ok(())
     }
 
-    fn skip(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+    fn skip(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         self.unknown_fields = self.unknown_fields.saturating_add(1);
         reader.skip()
     }
 
-    fn read_rank(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+    fn read_rank(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         self.rank = value::optional_u32(reader, "data_parallel_rank")?;
         Ok(())
     }
 
-    fn read_events(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+    fn read_events(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         let marker = reader.marker()?;
         let Some(found) = reader.array_length(marker)? else {
             return Err(value::wrong_type("events", "array", marker).into());
@@ -246,8 +246,10 @@ impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
                     reader.spare.take_removed(event);
                 }
                 Ok(Event::Cleared { medium }) => (self.visit)(DecodedItem::Cleared { medium }),
-                Err(DecodeFailure::Payload(error)) => return Err(DecodeFailure::Payload(error)),
-                Err(DecodeFailure::Event(problem)) => {
+                Err(BatchOrEventError::Payload(error)) => {
+                    return Err(BatchOrEventError::Payload(error));
+                }
+                Err(BatchOrEventError::Event(problem)) => {
                     reader.charge(size_of::<EventError>())?;
 
                     // The reader stopped somewhere within the event.
@@ -271,13 +273,13 @@ impl<V: FnMut(DecodedItem<'_>)> BatchFields<V> {
         Ok(())
     }
 
-    fn finish(self) -> Result<BatchSummary, BatchError> {
+    fn finish(self) -> Result<DecodedBatchMetadata, BatchError> {
         let timestamp = self.timestamp.ok_or(FieldError::Missing { field: "ts" })?;
         if !self.has_events {
             return Err(FieldError::Missing { field: "events" }.into());
         }
 
-        Ok(BatchSummary {
+        Ok(DecodedBatchMetadata {
             timestamp,
             data_parallel_rank: self.rank,
             errors: self.errors,
@@ -321,7 +323,7 @@ impl<'a> RemovalTemplate<'a> {
         &self,
         reader: &mut MsgpackReader<'_>,
         most: usize,
-    ) -> Result<Option<BlockRemoved>, DecodeFailure> {
+    ) -> Result<Option<BlockRemoved>, BatchOrEventError> {
         let length = self.before.len() + WIDE_BYTES + self.after.len();
         let events = reader.rest().chunks_exact(length).take(most);
         let mut hashes = events.map_while(|event| self.hash_of(event)).peekable();

@@ -39,13 +39,13 @@ pub enum BatchError {
 pub struct EventError {
     /// The event's position in the batch as sent, from 0.
     pub index: usize,
-    pub problem: EventProblem,
+    pub problem: EventErrorKind,
     /// `None` if the event may be the GPU's.
     pub tier: Option<InvalidTierEvent>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EventProblem {
+pub enum EventErrorKind {
     #[error("is a msgpack {found}; expected a tagged array or map")]
     NotAnEvent { found: &'static str },
     #[error("has no tag; expected BlockStored, BlockRemoved or AllBlocksCleared")]
@@ -105,26 +105,26 @@ pub enum FieldError {
 
 /// Why reading stopped. Boxed, so that results are as small as what is read.
 #[derive(Debug)]
-pub(super) enum DecodeFailure {
+pub(super) enum BatchOrEventError {
     /// The payload cannot be read any further.
     Payload(Box<BatchError>),
     /// Only the current event is invalid; decoding can continue with the next one.
-    Event(Box<EventProblem>),
+    Event(Box<EventErrorKind>),
 }
 
-impl From<FieldError> for DecodeFailure {
+impl From<FieldError> for BatchOrEventError {
     fn from(error: FieldError) -> Self {
-        EventProblem::Field(error).into()
+        EventErrorKind::Field(error).into()
     }
 }
 
-impl From<EventProblem> for DecodeFailure {
-    fn from(problem: EventProblem) -> Self {
+impl From<EventErrorKind> for BatchOrEventError {
+    fn from(problem: EventErrorKind) -> Self {
         Self::Event(Box::new(problem))
     }
 }
 
-impl From<BatchError> for DecodeFailure {
+impl From<BatchError> for BatchOrEventError {
     fn from(error: BatchError) -> Self {
         Self::Payload(Box::new(error))
     }

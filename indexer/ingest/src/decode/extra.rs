@@ -7,7 +7,7 @@ use proto_model::ExtraKey;
 use rmp::Marker;
 
 use super::FieldError;
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::reader::{MsgpackReader, name};
 use super::value::{bounded_array, integer, utf8, wrong_type};
 
@@ -16,7 +16,7 @@ const FIELD: &str = "extra_keys";
 /// One list per block, or an empty list if no block has any, as in nearly every event.
 pub(super) fn read_extra_keys(
     reader: &mut MsgpackReader<'_>,
-) -> Result<Option<Vec<Vec<ExtraKey>>>, DecodeFailure> {
+) -> Result<Option<Vec<Vec<ExtraKey>>>, BatchOrEventError> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok(None);
@@ -43,7 +43,9 @@ pub(super) fn read_extra_keys(
 }
 
 /// A salt in a field of its own (SGLang).
-pub(super) fn read_salt(reader: &mut MsgpackReader<'_>) -> Result<Option<String>, DecodeFailure> {
+pub(super) fn read_salt(
+    reader: &mut MsgpackReader<'_>,
+) -> Result<Option<String>, BatchOrEventError> {
     const FIELD: &str = "cache_salt";
     let marker = reader.marker()?;
     if marker == Marker::Null {
@@ -55,7 +57,7 @@ pub(super) fn read_salt(reader: &mut MsgpackReader<'_>) -> Result<Option<String>
     }
 }
 
-fn read_block(reader: &mut MsgpackReader<'_>) -> Result<Vec<ExtraKey>, DecodeFailure> {
+fn read_block(reader: &mut MsgpackReader<'_>) -> Result<Vec<ExtraKey>, BatchOrEventError> {
     let marker = reader.marker()?;
     let length = bounded_array(reader, FIELD, marker, reader.limits.extra_keys)?;
     reader.charge(length.saturating_mul(size_of::<ExtraKey>()))?;
@@ -66,7 +68,7 @@ fn read_block(reader: &mut MsgpackReader<'_>) -> Result<Vec<ExtraKey>, DecodeFai
     Ok(keys)
 }
 
-fn read_key(reader: &mut MsgpackReader<'_>) -> Result<ExtraKey, DecodeFailure> {
+fn read_key(reader: &mut MsgpackReader<'_>) -> Result<ExtraKey, BatchOrEventError> {
     let marker = reader.marker()?;
     if let Some(length) = reader.text_length(marker)? {
         return Ok(ExtraKey::Text(owned(reader, FIELD, length)?));
@@ -86,7 +88,7 @@ fn read_key(reader: &mut MsgpackReader<'_>) -> Result<ExtraKey, DecodeFailure> {
 /// `[identifier, offset]`, or one of the tagged forms that vLLM 0.31 and later
 /// hashes (and so might publish): `["lora", name, path]`, `["mm", identifier,
 /// offset]`, `["cache_salt", salt]`, `["prompt_embeds", bytes]`.
-fn read_list(reader: &mut MsgpackReader<'_>, length: usize) -> Result<ExtraKey, DecodeFailure> {
+fn read_list(reader: &mut MsgpackReader<'_>, length: usize) -> Result<ExtraKey, BatchOrEventError> {
     if !(2..=3).contains(&length) {
         return Err(FieldError::ExtraKey {
             found: "list that has not 2 or 3 elements",
@@ -128,7 +130,7 @@ fn read_list(reader: &mut MsgpackReader<'_>, length: usize) -> Result<ExtraKey, 
     }
 }
 
-fn read_text<'a>(reader: &mut MsgpackReader<'a>) -> Result<&'a str, DecodeFailure> {
+fn read_text<'a>(reader: &mut MsgpackReader<'a>) -> Result<&'a str, BatchOrEventError> {
     let marker = reader.marker()?;
     match reader.text_length(marker)? {
         Some(length) => utf8(reader.take(length)?, FIELD),
@@ -143,19 +145,22 @@ fn owned(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
     length: usize,
-) -> Result<String, DecodeFailure> {
+) -> Result<String, BatchOrEventError> {
     let text = utf8(reader.take(length)?, field)?;
     reader.charge(text.len())?;
     Ok(text.to_owned())
 }
 
-fn read_bytes(reader: &mut MsgpackReader<'_>, length: usize) -> Result<ExtraKey, DecodeFailure> {
+fn read_bytes(
+    reader: &mut MsgpackReader<'_>,
+    length: usize,
+) -> Result<ExtraKey, BatchOrEventError> {
     let bytes = reader.take(length)?;
     reader.charge(bytes.len())?;
     Ok(ExtraKey::Bytes(bytes.to_vec()))
 }
 
-fn read_offset(reader: &mut MsgpackReader<'_>) -> Result<i64, DecodeFailure> {
+fn read_offset(reader: &mut MsgpackReader<'_>) -> Result<i64, BatchOrEventError> {
     let marker = reader.marker()?;
     let limit = i64::MAX.unsigned_abs();
     integer(reader, FIELD, "integer offset", marker, limit)

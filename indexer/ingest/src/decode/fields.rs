@@ -7,7 +7,7 @@
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
 use rmp::Marker;
 
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::extra::{read_extra_keys, read_salt};
 use super::reader::MsgpackReader;
 use super::value::{bounded_array, read_tokens};
@@ -53,7 +53,7 @@ impl EventFields {
         &mut self,
         name: &[u8],
         reader: &mut MsgpackReader<'_>,
-    ) -> Result<bool, DecodeFailure> {
+    ) -> Result<bool, BatchOrEventError> {
         match name {
             b"block_hashes" | b"seq_hashes" => self.read_hashes(reader)?,
             b"parent_block_hash" | b"parent_hash" => {
@@ -96,7 +96,7 @@ impl EventFields {
         &mut self,
         name: &[u8],
         reader: &mut MsgpackReader<'_>,
-    ) -> Result<bool, DecodeFailure> {
+    ) -> Result<bool, BatchOrEventError> {
         match name {
             b"lookahead_token_ids" => self.lookahead = LookaheadTokens::read(reader)?,
             b"cache_salt" => self.cache_salt = read_salt(reader)?,
@@ -110,7 +110,7 @@ impl EventFields {
         Ok(true)
     }
 
-    fn read_medium(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+    fn read_medium(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         if reader.skip_exactly(b"\xa3GPU") {
             self.medium = Some(Medium::Gpu);
             return Ok(());
@@ -124,7 +124,7 @@ impl EventFields {
     }
 
     /// Mooncake sends the hashes under two names, of which either may be empty.
-    fn read_hashes(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeFailure> {
+    fn read_hashes(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         let found = value::hashes(reader, "block_hashes")?;
         if self.block_hashes.as_ref().is_none_or(Vec::is_empty) {
             self.block_hashes = Some(found);
@@ -139,7 +139,7 @@ impl EventFields {
         reader: &mut MsgpackReader<'_>,
         pairs: usize,
         unknown_fields: &mut u32,
-    ) -> Result<(), DecodeFailure> {
+    ) -> Result<(), BatchOrEventError> {
         self.extra_keys.get_or_insert_default();
         for _ in 0..pairs {
             if value::key(reader)? == Some(b"cache_salt") {
@@ -155,7 +155,7 @@ impl EventFields {
     pub(super) fn into_stored(
         mut self,
         reader: &mut MsgpackReader<'_>,
-    ) -> Result<BlockStored, DecodeFailure> {
+    ) -> Result<BlockStored, BatchOrEventError> {
         reader.charge(size_of::<BlockStored>())?;
         let block_hashes = required(self.block_hashes.take(), "block_hashes")?;
         let token_ids = required(self.token_ids.take(), "token_ids")?;
@@ -206,7 +206,7 @@ impl EventFields {
         reader: &mut MsgpackReader<'_>,
         mut keys: Vec<Vec<ExtraKey>>,
         blocks: usize,
-    ) -> Result<Vec<Vec<ExtraKey>>, DecodeFailure> {
+    ) -> Result<Vec<Vec<ExtraKey>>, BatchOrEventError> {
         let Some(salt) = self.cache_salt.take() else {
             return Ok(keys);
         };
@@ -224,7 +224,7 @@ impl EventFields {
         Ok(keys)
     }
 
-    pub(super) fn into_removed(self) -> Result<BlockRemoved, DecodeFailure> {
+    pub(super) fn into_removed(self) -> Result<BlockRemoved, BatchOrEventError> {
         Ok(BlockRemoved {
             block_hashes: required(self.block_hashes, "block_hashes")?,
             medium: self.medium.unwrap_or(Medium::Gpu),
@@ -248,7 +248,7 @@ struct LookaheadTokens {
 
 impl LookaheadTokens {
     /// vLLM's form: one list for each block hash; nil if there is no lookahead.
-    fn read(reader: &mut MsgpackReader<'_>) -> Result<Option<Self>, DecodeFailure> {
+    fn read(reader: &mut MsgpackReader<'_>) -> Result<Option<Self>, BatchOrEventError> {
         const FIELD: &str = "lookahead_token_ids";
         // This limit is generous, because engines look only one token ahead.
         const PER_BLOCK: usize = u8::MAX as usize;
@@ -292,7 +292,7 @@ impl LookaheadTokens {
         run: &[TokenId],
         block_size: u32,
         next: TokenId,
-    ) -> Result<Self, DecodeFailure> {
+    ) -> Result<Self, BatchOrEventError> {
         let size = usize::try_from(block_size).unwrap_or(usize::MAX).max(1);
         reader.charge((run.len() / size + 1).saturating_mul(size_of::<TokenId>()))?;
         let firsts = run.chunks(size).skip(1).filter_map(<[_]>::first);

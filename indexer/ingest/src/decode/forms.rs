@@ -19,10 +19,10 @@
 use proto_model::Medium;
 use rmp::Marker;
 
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::fields::EventFields;
 use super::reader::{MsgpackReader, name};
-use super::{BlockRemoved, BlockStored, EventProblem, value};
+use super::{BlockRemoved, BlockStored, EventErrorKind, value};
 
 pub(super) enum Event {
     Stored(BlockStored),
@@ -45,12 +45,12 @@ pub(super) enum Tag {
 
 impl Tag {
     /// The engines' names, and those of Mooncake's `event_type`.
-    pub(super) fn from_text(text: &str) -> Result<Self, EventProblem> {
+    pub(super) fn from_text(text: &str) -> Result<Self, EventErrorKind> {
         match text {
             "BlockStored" | "stored" => Ok(Self::Stored),
             "BlockRemoved" | "removed" => Ok(Self::Removed),
             "AllBlocksCleared" | "cleared" => Ok(Self::Cleared),
-            other => Err(EventProblem::UnknownTag {
+            other => Err(EventErrorKind::UnknownTag {
                 tag: other.chars().take(64).collect(),
             }),
         }
@@ -65,7 +65,7 @@ impl Tag {
         }
     }
 
-    fn read(reader: &mut MsgpackReader<'_>) -> Result<Self, DecodeFailure> {
+    fn read(reader: &mut MsgpackReader<'_>) -> Result<Self, BatchOrEventError> {
         if reader.skip_exactly(b"\xacBlockRemoved") {
             return Ok(Self::Removed);
         }
@@ -73,16 +73,16 @@ impl Tag {
             return Ok(Self::Stored);
         }
 
-        let text = value::text(reader, "type")?.ok_or(EventProblem::NoTag)?;
+        let text = value::text(reader, "type")?.ok_or(EventErrorKind::NoTag)?;
         Ok(Self::from_text(text)?)
     }
 }
 
-/// After [`DecodeFailure::Event`] the position is somewhere within the event.
+/// After [`BatchOrEventError::Event`] the position is somewhere within the event.
 pub(super) fn read_event(
     reader: &mut MsgpackReader<'_>,
     unknown_fields: &mut u32,
-) -> Result<Event, DecodeFailure> {
+) -> Result<Event, BatchOrEventError> {
     enter_packed(reader);
     let marker = reader.marker()?;
     if let Some(length) = reader.array_length(marker)? {
@@ -90,7 +90,7 @@ pub(super) fn read_event(
     }
     match reader.map_length(marker)? {
         Some(pairs) => read_map(reader, pairs, unknown_fields),
-        None => Err(EventProblem::NotAnEvent {
+        None => Err(EventErrorKind::NotAnEvent {
             found: name(marker),
         }
         .into()),
@@ -126,7 +126,7 @@ fn read_map(
     reader: &mut MsgpackReader<'_>,
     pairs: usize,
     unknown_fields: &mut u32,
-) -> Result<Event, DecodeFailure> {
+) -> Result<Event, BatchOrEventError> {
     let mut tag = None;
     // In this form a field that is left out has its default: extra keys are
     // published, and there are none.
@@ -147,14 +147,14 @@ fn read_map(
         }
     }
 
-    finish(reader, tag.ok_or(EventProblem::NoTag)?, fields)
+    finish(reader, tag.ok_or(EventErrorKind::NoTag)?, fields)
 }
 
 fn finish(
     reader: &mut MsgpackReader<'_>,
     tag: Tag,
     fields: EventFields,
-) -> Result<Event, DecodeFailure> {
+) -> Result<Event, BatchOrEventError> {
     Ok(match tag {
         Tag::Stored => Event::Stored(fields.into_stored(reader)?),
         Tag::Removed => Event::Removed {
@@ -192,16 +192,16 @@ fn read_array(
     reader: &mut MsgpackReader<'_>,
     length: usize,
     unknown_fields: &mut u32,
-) -> Result<Event, DecodeFailure> {
+) -> Result<Event, BatchOrEventError> {
     if length == 0 {
-        return Err(EventProblem::NoTag.into());
+        return Err(EventErrorKind::NoTag.into());
     }
 
     let tag = Tag::read(reader)?;
     let names = tag.fields();
 
     let mut fields = EventFields::default();
-    let mut group = NextGroupField::default();
+    let mut group = CacheGroupFieldCursor::default();
     for index in 0..length - 1 {
         let Some(&name) = names.get(index) else {
             // `length` includes the tag, and `index` does not.
@@ -228,7 +228,7 @@ fn read_metadata(
     reader: &mut MsgpackReader<'_>,
     fields: &mut EventFields,
     unknown_fields: &mut u32,
-) -> Result<(), DecodeFailure> {
+) -> Result<(), BatchOrEventError> {
     let marker = reader.marker()?;
     match reader.map_length(marker)? {
         Some(pairs) => fields.read_metadata(reader, pairs, unknown_fields),
@@ -241,18 +241,18 @@ fn read_metadata(
 /// Some publishers put the multimodal items of each block before these fields, and some omit the
 /// group's number. The types of the values distinguish these cases.
 #[derive(Default)]
-struct NextGroupField {
+struct CacheGroupFieldCursor {
     next: usize,
 }
 
-impl NextGroupField {
+impl CacheGroupFieldCursor {
     /// Reads the next value; false, without moving, if it is none of [`GROUP`].
     fn read(
         &mut self,
         reader: &mut MsgpackReader<'_>,
         more_follow: bool,
         fields: &mut EventFields,
-    ) -> Result<bool, DecodeFailure> {
+    ) -> Result<bool, BatchOrEventError> {
         let marker = reader.peek()?;
         if self.next == 0 && is_multimodal_items(reader, marker, more_follow)? {
             reader.skip()?;
@@ -278,7 +278,7 @@ fn is_multimodal_items(
     reader: &mut MsgpackReader<'_>,
     marker: Marker,
     more_follow: bool,
-) -> Result<bool, DecodeFailure> {
+) -> Result<bool, BatchOrEventError> {
     if name(marker) == "array" {
         return Ok(true);
     }

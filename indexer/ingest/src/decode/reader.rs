@@ -3,7 +3,7 @@
 use proto_model::{EngineHash, TokenId};
 use rmp::Marker;
 
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::{BatchError, BlockRemoved, BlockStored, DecodeLimits};
 
 /// Elements that a vector may keep between events. A larger vector is freed, so that one large
@@ -96,7 +96,7 @@ impl<'a> MsgpackReader<'a> {
 
     /// The next value's marker, without moving.
     #[inline]
-    pub(super) fn peek(&self) -> Result<Marker, DecodeFailure> {
+    pub(super) fn peek(&self) -> Result<Marker, BatchOrEventError> {
         match self.bytes.get(self.position) {
             Some(byte) => Ok(Marker::from_u8(*byte)),
             None => Err(self.truncated(1)),
@@ -104,14 +104,14 @@ impl<'a> MsgpackReader<'a> {
     }
 
     #[inline]
-    pub(super) fn marker(&mut self) -> Result<Marker, DecodeFailure> {
+    pub(super) fn marker(&mut self) -> Result<Marker, BatchOrEventError> {
         let marker = self.peek()?;
         self.position += 1;
         Ok(marker)
     }
 
     #[inline]
-    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeFailure> {
+    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], BatchOrEventError> {
         let rest = &self.bytes[self.position..];
         let taken = rest.get(..count).ok_or_else(|| self.truncated(count))?;
         self.position += count;
@@ -161,7 +161,7 @@ impl<'a> MsgpackReader<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeFailure> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], BatchOrEventError> {
         match self.rest().first_chunk() {
             Some(bytes) => {
                 self.position += N;
@@ -171,37 +171,37 @@ impl<'a> MsgpackReader<'a> {
         }
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, DecodeFailure> {
+    pub(super) fn u8(&mut self) -> Result<u8, BatchOrEventError> {
         Ok(u8::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u16(&mut self) -> Result<u16, DecodeFailure> {
+    pub(super) fn u16(&mut self) -> Result<u16, BatchOrEventError> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, DecodeFailure> {
+    pub(super) fn u32(&mut self) -> Result<u32, BatchOrEventError> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, DecodeFailure> {
+    pub(super) fn u64(&mut self) -> Result<u64, BatchOrEventError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    fn length8(&mut self) -> Result<usize, DecodeFailure> {
+    fn length8(&mut self) -> Result<usize, BatchOrEventError> {
         Ok(usize::from(self.u8()?))
     }
 
-    fn length16(&mut self) -> Result<usize, DecodeFailure> {
+    fn length16(&mut self) -> Result<usize, BatchOrEventError> {
         Ok(usize::from(self.u16()?))
     }
 
-    fn length32(&mut self) -> Result<usize, DecodeFailure> {
+    fn length32(&mut self) -> Result<usize, BatchOrEventError> {
         // Saturating is right: no payload has that many bytes.
         Ok(usize::try_from(self.u32()?).unwrap_or(usize::MAX))
     }
 
     /// Accounts for memory about to be taken for decoded values.
-    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), DecodeFailure> {
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), BatchOrEventError> {
         match self.budget.checked_sub(bytes) {
             Some(left) => {
                 self.budget = left;
@@ -217,7 +217,10 @@ impl<'a> MsgpackReader<'a> {
     /// The length of an array whose marker has been read; `None` if the marker
     /// is not an array's. Each element takes a byte at least, so a length
     /// beyond the remaining bytes cannot be true.
-    pub(super) fn array_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
+    pub(super) fn array_length(
+        &mut self,
+        marker: Marker,
+    ) -> Result<Option<usize>, BatchOrEventError> {
         let length = match marker {
             Marker::FixArray(length) => usize::from(length),
             Marker::Array16 => self.length16()?,
@@ -229,7 +232,10 @@ impl<'a> MsgpackReader<'a> {
     }
 
     /// The number of pairs of a map whose marker has been read.
-    pub(super) fn map_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
+    pub(super) fn map_length(
+        &mut self,
+        marker: Marker,
+    ) -> Result<Option<usize>, BatchOrEventError> {
         let length = match marker {
             Marker::FixMap(length) => usize::from(length),
             Marker::Map16 => self.length16()?,
@@ -241,7 +247,10 @@ impl<'a> MsgpackReader<'a> {
     }
 
     /// The length of a text whose marker has been read.
-    pub(super) fn text_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
+    pub(super) fn text_length(
+        &mut self,
+        marker: Marker,
+    ) -> Result<Option<usize>, BatchOrEventError> {
         Ok(Some(match marker {
             Marker::FixStr(length) => usize::from(length),
             Marker::Str8 => self.length8()?,
@@ -252,7 +261,10 @@ impl<'a> MsgpackReader<'a> {
     }
 
     /// The length of a byte string whose marker has been read.
-    pub(super) fn bytes_length(&mut self, marker: Marker) -> Result<Option<usize>, DecodeFailure> {
+    pub(super) fn bytes_length(
+        &mut self,
+        marker: Marker,
+    ) -> Result<Option<usize>, BatchOrEventError> {
         Ok(Some(match marker {
             Marker::Bin8 => self.length8()?,
             Marker::Bin16 => self.length16()?,
@@ -263,7 +275,7 @@ impl<'a> MsgpackReader<'a> {
 
     /// An integer whose marker has been read; `None` if it is something else.
     #[expect(clippy::cast_possible_wrap, reason = "as encoded")]
-    pub(super) fn integer(&mut self, marker: Marker) -> Result<Option<i128>, DecodeFailure> {
+    pub(super) fn integer(&mut self, marker: Marker) -> Result<Option<i128>, BatchOrEventError> {
         Ok(Some(match marker {
             Marker::FixPos(value) => i128::from(value),
             Marker::FixNeg(value) => i128::from(value),
@@ -280,7 +292,7 @@ impl<'a> MsgpackReader<'a> {
     }
 
     /// Skips one value, however deep, without recursion.
-    pub(super) fn skip(&mut self) -> Result<(), DecodeFailure> {
+    pub(super) fn skip(&mut self) -> Result<(), BatchOrEventError> {
         let mut pending = 1_usize;
         while pending > 0 {
             self.check_remaining(pending)?;
@@ -290,7 +302,7 @@ impl<'a> MsgpackReader<'a> {
     }
 
     /// Skips one value's own bytes; returns how many values it contains.
-    fn skip_one(&mut self) -> Result<usize, DecodeFailure> {
+    fn skip_one(&mut self) -> Result<usize, BatchOrEventError> {
         let marker = self.marker()?;
         if let Some(length) = self.array_length(marker)? {
             return Ok(length);
@@ -312,7 +324,7 @@ impl<'a> MsgpackReader<'a> {
 
     /// The bytes that remain of a number, a constant or an extension whose marker has been read. An
     /// extension has a byte for its type before its data.
-    fn scalar_length(&mut self, marker: Marker) -> Result<usize, DecodeFailure> {
+    fn scalar_length(&mut self, marker: Marker) -> Result<usize, BatchOrEventError> {
         Ok(match marker {
             Marker::U8 | Marker::I8 => 1,
             Marker::U16 | Marker::I16 | Marker::FixExt1 => 2,
@@ -333,7 +345,7 @@ impl<'a> MsgpackReader<'a> {
         })
     }
 
-    fn check_remaining(&self, count: usize) -> Result<(), DecodeFailure> {
+    fn check_remaining(&self, count: usize) -> Result<(), BatchOrEventError> {
         if count > self.remaining() {
             Err(self.truncated(count))
         } else {
@@ -342,7 +354,7 @@ impl<'a> MsgpackReader<'a> {
     }
 
     #[cold]
-    fn truncated(&self, count: usize) -> DecodeFailure {
+    fn truncated(&self, count: usize) -> BatchOrEventError {
         let needed = count.saturating_sub(self.remaining());
         BatchError::Truncated {
             offset: self.position,

@@ -5,7 +5,7 @@ use proto_model::{EngineHash, FIRST_MEDIA_TOKEN, TokenId};
 use rmp::Marker;
 
 use super::FieldError;
-use super::error::DecodeFailure;
+use super::error::BatchOrEventError;
 use super::reader::{MsgpackReader, name};
 
 /// Markers of unsigned numbers.
@@ -35,7 +35,9 @@ pub(super) fn wrong_type(field: &'static str, expected: &'static str, found: Mar
 }
 
 /// The bytes of a map's key; `None` if the key is not a string.
-pub(super) fn key<'a>(reader: &mut MsgpackReader<'a>) -> Result<Option<&'a [u8]>, DecodeFailure> {
+pub(super) fn key<'a>(
+    reader: &mut MsgpackReader<'a>,
+) -> Result<Option<&'a [u8]>, BatchOrEventError> {
     if let Some(name) = reader.short_text() {
         return Ok(Some(name));
     }
@@ -55,7 +57,7 @@ pub(super) fn key<'a>(reader: &mut MsgpackReader<'a>) -> Result<Option<&'a [u8]>
 pub(super) fn text<'a>(
     reader: &mut MsgpackReader<'a>,
     field: &'static str,
-) -> Result<Option<&'a str>, DecodeFailure> {
+) -> Result<Option<&'a str>, BatchOrEventError> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok(None);
@@ -66,7 +68,7 @@ pub(super) fn text<'a>(
     utf8(bytes_of(reader, field, length)?, field).map(Some)
 }
 
-pub(super) fn utf8<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a str, DecodeFailure> {
+pub(super) fn utf8<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a str, BatchOrEventError> {
     std::str::from_utf8(bytes).map_err(|_| FieldError::NotUtf8 { field }.into())
 }
 
@@ -75,7 +77,7 @@ fn bytes_of<'a>(
     reader: &mut MsgpackReader<'a>,
     field: &'static str,
     length: usize,
-) -> Result<&'a [u8], DecodeFailure> {
+) -> Result<&'a [u8], BatchOrEventError> {
     let bytes = reader.take(length)?;
     let limit = reader.limits.text_bytes;
     if length > limit {
@@ -92,7 +94,7 @@ fn bytes_of<'a>(
 pub(super) fn owned_text(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<String>, DecodeFailure> {
+) -> Result<Option<String>, BatchOrEventError> {
     let Some(text) = text(reader, field)? else {
         return Ok(None);
     };
@@ -107,7 +109,7 @@ pub(super) fn integer<T: TryFrom<i128>>(
     expected: &'static str,
     marker: Marker,
     limit: u64,
-) -> Result<T, DecodeFailure> {
+) -> Result<T, BatchOrEventError> {
     let Some(found) = reader.integer(marker)? else {
         return Err(wrong_type(field, expected, marker).into());
     };
@@ -125,7 +127,7 @@ fn optional<T: TryFrom<i128> + From<u8>>(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
     limit: u64,
-) -> Result<Option<T>, DecodeFailure> {
+) -> Result<Option<T>, BatchOrEventError> {
     if let Some(number) = reader.small_number() {
         return Ok(Some(number.into()));
     }
@@ -139,21 +141,21 @@ fn optional<T: TryFrom<i128> + From<u8>>(
 pub(super) fn optional_u16(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<u16>, DecodeFailure> {
+) -> Result<Option<u16>, BatchOrEventError> {
     optional(reader, field, u16::MAX.into())
 }
 
 pub(super) fn optional_u32(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<u32>, DecodeFailure> {
+) -> Result<Option<u32>, BatchOrEventError> {
     optional(reader, field, u32::MAX.into())
 }
 
 pub(super) fn optional_i64(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<i64>, DecodeFailure> {
+) -> Result<Option<i64>, BatchOrEventError> {
     optional(reader, field, i64::MAX.unsigned_abs())
 }
 
@@ -163,7 +165,7 @@ pub(super) fn bounded_array(
     field: &'static str,
     marker: Marker,
     limit: usize,
-) -> Result<usize, DecodeFailure> {
+) -> Result<usize, BatchOrEventError> {
     match reader.array_length(marker)? {
         Some(found) if found > limit => Err(FieldError::TooMany {
             field,
@@ -179,7 +181,7 @@ pub(super) fn bounded_array(
 pub(super) fn hashes(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Vec<EngineHash>, DecodeFailure> {
+) -> Result<Vec<EngineHash>, BatchOrEventError> {
     let marker = reader.marker()?;
     let length = bounded_array(reader, field, marker, reader.limits.hashes)?;
     reader.charge(length.saturating_mul(size_of::<EngineHash>()))?;
@@ -212,7 +214,7 @@ fn plain_hashes(bytes: &[u8], most: usize, hashes: &mut Vec<EngineHash>) -> usiz
 pub(super) fn optional_hash(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<Option<EngineHash>, DecodeFailure> {
+) -> Result<Option<EngineHash>, BatchOrEventError> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok(None);
@@ -230,7 +232,7 @@ fn hash_of(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
     marker: Marker,
-) -> Result<EngineHash, DecodeFailure> {
+) -> Result<EngineHash, BatchOrEventError> {
     if marker == Marker::U64 {
         return Ok(EngineHash(reader.u64()?));
     }
@@ -248,7 +250,7 @@ fn hash_of(
 pub(super) fn tokens(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
-) -> Result<(Vec<TokenId>, Option<TokenId>), DecodeFailure> {
+) -> Result<(Vec<TokenId>, Option<TokenId>), BatchOrEventError> {
     let marker = reader.marker()?;
     if marker == Marker::Null {
         return Ok((Vec::new(), None));
@@ -280,7 +282,7 @@ pub(super) fn read_tokens(
     field: &'static str,
     count: usize,
     tokens: &mut Vec<TokenId>,
-) -> Result<(), DecodeFailure> {
+) -> Result<(), BatchOrEventError> {
     let end = tokens.len() + count;
     while tokens.len() < end {
         let missing = end - tokens.len();

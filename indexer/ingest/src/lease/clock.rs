@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 /// The store's time at `origin` was between `low` and `high`, in microseconds.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StoreClock {
+pub(super) struct StoreClockEstimate {
     origin: Instant,
     low: u64,
     high: u64,
 }
 
-impl StoreClock {
+impl StoreClockEstimate {
     /// The store read `time` from its clock between `asked_at` and `answered_at`. Earlier answers
     /// narrow that down, unless they contradict it: then a clock was set, or another node leads.
     pub(super) fn after_answer(
@@ -66,15 +66,18 @@ mod tests {
     fn store_clock_keeps_tightest_bounds_and_resets_on_a_jump() {
         let start = Instant::now();
         let at = |micros| start + Duration::from_micros(micros);
-        let bounds = |clock: StoreClock| (clock.at_least(at(900)).0, clock.at_most(at(900)).0);
+        let bounds =
+            |clock: StoreClockEstimate| (clock.at_least(at(900)).0, clock.at_most(at(900)).0);
 
-        let quick = StoreClock::after_answer(None, at(0), Timestamp(5_005), at(10));
+        let quick = StoreClockEstimate::after_answer(None, at(0), Timestamp(5_005), at(10));
         assert_eq!(bounds(quick), (5_895, 5_905));
 
-        let slow = StoreClock::after_answer(Some(quick), at(100), Timestamp(5_105), at(800));
+        let slow =
+            StoreClockEstimate::after_answer(Some(quick), at(100), Timestamp(5_105), at(800));
         assert_eq!(bounds(slow), (5_895, 5_905));
 
-        let set_back = StoreClock::after_answer(Some(slow), at(990), Timestamp(1_000), at(1_000));
+        let set_back =
+            StoreClockEstimate::after_answer(Some(slow), at(990), Timestamp(1_000), at(1_000));
         assert_eq!(bounds(set_back), (900, 910));
     }
 }

@@ -12,9 +12,9 @@ use indexer_store::RENEWAL_INTERVAL;
 use proto_model::{Endpoint, IngestorId, Lease, LeaseTable, Publisher, Rank, Timestamp};
 use tokio::time::Instant;
 
-use super::clock::StoreClock;
+use super::clock::StoreClockEstimate;
 use super::{FINAL_NUMBER, HEARD_WITHIN};
-use crate::order::CrossCheckResult;
+use crate::order::LeaseCrossCheckVerdict;
 
 /// The engines of an ingestor that has not renewed its lease for this long are taken over. That is
 /// well before the lease lapses, and a needless takeover costs only a replay.
@@ -47,7 +47,7 @@ struct OtherLease {
 
 /// The leases of the running ingestors that keep their engines.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct EngineAssignment {
+pub(crate) struct EngineOwnerLeases {
     own: Option<IngestorId>,
     leases: Vec<Lease>,
 }
@@ -158,8 +158,8 @@ impl OtherLeases {
         &self,
         publisher: &Publisher,
         since: Instant,
-        clock: StoreClock,
-    ) -> CrossCheckResult {
+        clock: StoreClockEstimate,
+    ) -> LeaseCrossCheckVerdict {
         let confirms = |other: &OtherLease| {
             other.renewed_after >= Some(since)
                 && other.lease.term.heard_at > clock.at_most(since)
@@ -170,11 +170,11 @@ impl OtherLeases {
             |lease: &Lease| self.store_back_at.is_some() && lease.entry_of(publisher).is_some();
 
         if self.for_cross_checks().any(confirms) {
-            CrossCheckResult::HeardElsewhere
+            LeaseCrossCheckVerdict::HeardElsewhere
         } else if self.hear(publisher) || self.running().any(may_catch_up) {
-            CrossCheckResult::Undecided
+            LeaseCrossCheckVerdict::Undecided
         } else {
-            CrossCheckResult::NobodyHears
+            LeaseCrossCheckVerdict::NobodyHears
         }
     }
 
@@ -187,8 +187,8 @@ impl OtherLeases {
         self.staying().any(|lease| lease.hears(publisher))
     }
 
-    pub(super) fn division(&self) -> EngineAssignment {
-        EngineAssignment {
+    pub(super) fn division(&self) -> EngineOwnerLeases {
+        EngineOwnerLeases {
             own: Some(self.own),
             leases: self.staying().cloned().collect(),
         }
@@ -222,7 +222,7 @@ impl OtherLease {
     }
 }
 
-impl EngineAssignment {
+impl EngineOwnerLeases {
     pub(crate) fn other_ingestors(&self) -> usize {
         self.leases.len()
     }
@@ -244,7 +244,7 @@ impl EngineAssignment {
 }
 
 /// Divisions are equal if they leave the same engines to others.
-impl PartialEq for EngineAssignment {
+impl PartialEq for EngineOwnerLeases {
     fn eq(&self, other: &Self) -> bool {
         let list_of = |lease: &Lease| (lease.term.ingestor, lease.term.version);
         let own = self.leases.iter().map(list_of);

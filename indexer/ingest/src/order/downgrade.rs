@@ -20,12 +20,12 @@
 use proto_model::Cursor;
 use tokio::time::Instant;
 
-use super::work::AppendStep;
-use super::{Sequencer, SequencerNote, position};
+use super::work::AppendQueueItem;
+use super::{Sequencer, SequencerDiagnosticEvent, position};
 
 /// What the other ingestors' leases say of a publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CrossCheckResult {
+pub(crate) enum LeaseCrossCheckVerdict {
     /// Another ingestor has heard the publisher since the cross-check began.
     HeardElsewhere,
     /// Another ingestor hears the publisher, but has not confirmed such a time yet.
@@ -45,12 +45,12 @@ pub(super) struct PendingDowngrade {
     /// Whether the cursor has yet to be read again, if the step is a `Gap`.
     needs_recheck: bool,
     /// What is reported if the step is appended.
-    note: Option<SequencerNote>,
+    note: Option<SequencerDiagnosticEvent>,
 }
 
 impl Sequencer {
-    /// A step that [is a downgrade](AppendStep::is_downgrade) was queued.
-    pub(super) fn propose_downgrade(&mut self, note: SequencerNote) {
+    /// A step that [is a downgrade](AppendQueueItem::is_downgrade) was queued.
+    pub(super) fn propose_downgrade(&mut self, note: SequencerDiagnosticEvent) {
         self.downgrade = PendingDowngrade {
             note: Some(note),
             needs_recheck: !self.settings.is_alone,
@@ -67,7 +67,11 @@ impl Sequencer {
     }
 
     pub(crate) fn awaits_cross_check(&self) -> bool {
-        !self.downgrade.is_upheld && self.ready.front().is_some_and(AppendStep::is_downgrade)
+        !self.downgrade.is_upheld
+            && self
+                .ready
+                .front()
+                .is_some_and(AppendQueueItem::is_downgrade)
     }
 
     /// Whether a step waits for a cross-check, and the others have not been asked yet.
@@ -94,11 +98,13 @@ impl Sequencer {
         self.downgrade.asked_at
     }
 
-    pub(crate) fn apply_cross_check(&mut self, result: CrossCheckResult) {
+    pub(crate) fn apply_cross_check(&mut self, result: LeaseCrossCheckVerdict) {
         match result {
-            CrossCheckResult::HeardElsewhere => self.drop_downgrade(),
-            CrossCheckResult::NobodyHears if self.awaits_cross_check() => self.uphold_downgrade(),
-            CrossCheckResult::NobodyHears | CrossCheckResult::Undecided => {}
+            LeaseCrossCheckVerdict::HeardElsewhere => self.drop_downgrade(),
+            LeaseCrossCheckVerdict::NobodyHears if self.awaits_cross_check() => {
+                self.uphold_downgrade()
+            }
+            LeaseCrossCheckVerdict::NobodyHears | LeaseCrossCheckVerdict::Undecided => {}
         }
     }
 
@@ -112,7 +118,8 @@ impl Sequencer {
     }
 
     pub(super) fn rechecks_gap(&self) -> bool {
-        self.downgrade.needs_recheck && matches!(self.ready.front(), Some(AppendStep::Gap { .. }))
+        self.downgrade.needs_recheck
+            && matches!(self.ready.front(), Some(AppendQueueItem::Gap { .. }))
     }
 
     /// Drops the `Gap` if the state has moved since `before`. The messages behind the `Gap` then show
@@ -140,7 +147,7 @@ impl Sequencer {
 
         self.downgrade.note = None;
         for _ in 0..self.downgrade.earlier_steps {
-            if let Some(AppendStep::Reset(_)) = self.ready.pop_front() {
+            if let Some(AppendQueueItem::Reset(_)) = self.ready.pop_front() {
                 self.after_reset();
             }
         }

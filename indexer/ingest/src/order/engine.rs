@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use proto_model::Trust;
 
-use super::work::{AppendStep, ResetCause};
-use super::{Sequencer, SequencerNote, SequencerPhase};
+use super::work::{AppendQueueItem, ResetCause};
+use super::{Sequencer, SequencerDiagnosticEvent, SequencerPhase};
 use crate::translate::pending::PendingMessage;
 
 impl Sequencer {
@@ -43,8 +43,8 @@ impl Sequencer {
 
         self.was_exact_before_absence |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
         self.ready
-            .push_back(AppendStep::MarkSuspect(self.incarnation()));
-        self.propose_downgrade(SequencerNote::MarkedSuspect);
+            .push_back(AppendQueueItem::MarkSuspect(self.incarnation()));
+        self.propose_downgrade(SequencerDiagnosticEvent::MarkedSuspect);
     }
 
     /// Another process has the engine's address, and none of its messages has arrived.
@@ -69,15 +69,16 @@ impl Sequencer {
 
         if is_needed && self.idle() {
             let message = PendingMessage::placeholder(Arc::clone(model));
-            self.ready.push_back(AppendStep::Message(message));
+            self.ready.push_back(AppendQueueItem::Message(message));
             self.ready
-                .push_back(AppendStep::Reset(ResetCause::Placeholder));
+                .push_back(AppendQueueItem::Reset(ResetCause::Placeholder));
             self.phase = SequencerPhase::Resetting;
         }
     }
 
     /// Whether the newest live message was seen before. Valid until the notes are taken.
     pub(crate) fn saw_duplicate(&self) -> bool {
-        self.notes.contains(&SequencerNote::LiveDuplicate)
+        self.notes
+            .contains(&SequencerDiagnosticEvent::LiveDuplicate)
     }
 }

@@ -9,19 +9,19 @@
 use proto_model::{Cursor, Outcome};
 use tokio::time::Instant;
 
-use super::work::AppendStep;
-use super::{AppendWork, Sequencer, SequencerPhase, has_same_messages};
+use super::work::AppendQueueItem;
+use super::{PlannedStoreCommand, Sequencer, SequencerPhase, has_same_messages};
 use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]
-pub(super) struct HeardProgress {
+pub(super) struct PublisherFreshnessTracker {
     /// The newest sign of life.
     received: Option<Instant>,
     confirmed: Option<Instant>,
     /// The newest sign of life at which nothing was left to append.
     caught_up: Option<Instant>,
     /// The command in flight, unless a connection has come since it was taken.
-    taken: Option<InFlightCommand>,
+    taken: Option<InFlightFreshnessConfirmation>,
     /// Whether the replay for this connection has failed, and no live message has come since.
     pub(super) lacks_replay: bool,
     /// The newest live message, if it was dropped.
@@ -29,14 +29,14 @@ pub(super) struct HeardProgress {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct InFlightCommand {
+struct InFlightFreshnessConfirmation {
     /// The time that its success confirms; `None` if other work was left.
     confirms: Option<Instant>,
     /// Whether it has only messages that continue the stored ones.
     is_in_order: bool,
 }
 
-impl HeardProgress {
+impl PublisherFreshnessTracker {
     pub(super) fn connected(&mut self) {
         self.taken = None;
         self.lacks_replay = false;
@@ -120,7 +120,7 @@ impl Sequencer {
     pub(crate) fn is_one_command_behind(&self, bytes: usize) -> bool {
         let has_next = matches!(
             self.ready.front(),
-            Some(AppendStep::Message(first)) if self.continues_store(first)
+            Some(AppendQueueItem::Message(first)) if self.continues_store(first)
         );
         has_next && self.ready_bytes() <= bytes && self.has_whole_stream()
     }
@@ -143,7 +143,7 @@ impl Sequencer {
             && !self.confirmation.dropped.is_some_and(is_missing)
     }
 
-    pub(super) fn note_taken(&mut self, work: &AppendWork) {
+    pub(super) fn note_taken(&mut self, work: &PlannedStoreCommand) {
         let messages = work.messages();
         let is_next = |pair: &[PendingMessage]| {
             pair[0].message.sequence.checked_add(1) == Some(pair[1].message.sequence)
@@ -154,7 +154,7 @@ impl Sequencer {
             .is_some_and(|first| self.continues_store(first));
 
         let is_last = self.ready.is_empty() && self.has_whole_stream();
-        self.confirmation.taken = Some(InFlightCommand {
+        self.confirmation.taken = Some(InFlightFreshnessConfirmation {
             confirms: self.confirmation.received.filter(|_| is_last),
             is_in_order: begins_in_order && messages.windows(2).all(is_next),
         });
@@ -171,7 +171,10 @@ impl Sequencer {
             self.awaits_first_message = false;
         }
 
-        let has_downgrade = self.ready.front().is_some_and(AppendStep::is_downgrade);
+        let has_downgrade = self
+            .ready
+            .front()
+            .is_some_and(AppendQueueItem::is_downgrade);
         if outcome.gap.is_none() && !has_downgrade && self.has_whole_stream() {
             self.confirmation.confirmed = self.confirmation.confirmed.max(taken.confirms);
         }

@@ -2,8 +2,10 @@
 
 use proto_model::{Cursor, Message, SequenceGap, Timestamp, Trust};
 
-use super::work::{AppendStep, ResetCause};
-use super::{ReplayEnd, ReplayRequest, Sequencer, SequencerNote, SequencerPhase, StoredPosition};
+use super::work::{AppendQueueItem, ResetCause};
+use super::{
+    ReplayEnd, ReplayRequest, Sequencer, SequencerDiagnosticEvent, SequencerPhase, StoredPosition,
+};
 use crate::translate::pending::PendingMessage;
 
 /// The timestamp of a payload whose time could not be read.
@@ -141,18 +143,19 @@ impl Sequencer {
                 .cursor()
                 .is_none_or(|cursor| has_just_joined(&cursor) || (cursor.next == 0 && is_replayed));
             let note = if is_late_start {
-                SequencerNote::JoinedLate(missing)
+                SequencerDiagnosticEvent::JoinedLate(missing)
             } else {
-                SequencerNote::GapGivenUp(missing)
+                SequencerDiagnosticEvent::GapGivenUp(missing)
             };
 
             self.put_messages_back(left_out);
-            self.ready.push_front(AppendStep::Gap { next: gap.found });
+            self.ready
+                .push_front(AppendQueueItem::Gap { next: gap.found });
             return self.propose_downgrade(note);
         }
 
         self.put_messages_back(left_out);
-        self.notes.push(SequencerNote::GapFound(missing));
+        self.notes.push(SequencerDiagnosticEvent::GapFound(missing));
         if matches!(self.phase, SequencerPhase::Replaying(_)) {
             // The next replay delivers the abandoned replay's messages again.
             self.ready.clear();
@@ -186,10 +189,10 @@ impl Sequencer {
         }
 
         self.ready.clear();
-        self.ready.push_back(AppendStep::Reset(cause));
+        self.ready.push_back(AppendQueueItem::Reset(cause));
         self.replay_to_start = None;
         self.phase = SequencerPhase::Resetting;
-        self.propose_downgrade(SequencerNote::ResetNeeded);
+        self.propose_downgrade(SequencerDiagnosticEvent::ResetNeeded);
     }
 
     /// Fetches the new incarnation from its beginning, unless the reset is part of a replay.
@@ -242,7 +245,7 @@ impl Sequencer {
         }
 
         pending.replayed = true;
-        self.ready.push_back(AppendStep::Message(pending));
+        self.ready.push_back(AppendQueueItem::Message(pending));
     }
 
     /// The engine's buffer has overtaken the replay that fills an empty index. The `skipped` messages
@@ -258,8 +261,8 @@ impl Sequencer {
         } else if is_partial && self.settings.is_alone {
             self.ready.clear();
             let cause = ResetCause::Ended(self.incarnation());
-            self.ready.push_back(AppendStep::Reset(cause));
-            self.propose_downgrade(SequencerNote::GapFound(skipped));
+            self.ready.push_back(AppendQueueItem::Reset(cause));
+            self.propose_downgrade(SequencerDiagnosticEvent::GapFound(skipped));
         }
     }
 
@@ -287,7 +290,7 @@ impl Sequencer {
                 });
                 return;
             }
-            self.notes.push(SequencerNote::ReplayGivenUp);
+            self.notes.push(SequencerDiagnosticEvent::ReplayGivenUp);
         }
 
         let ReplayRun {
@@ -345,7 +348,7 @@ impl Sequencer {
     /// socket.
     fn continue_without_replay(&mut self) {
         self.is_replay_unanswered = true;
-        self.notes.push(SequencerNote::ReplayUnanswered);
+        self.notes.push(SequencerDiagnosticEvent::ReplayUnanswered);
         self.release_unverified();
     }
 
@@ -359,7 +362,7 @@ impl Sequencer {
 
         self.phase = SequencerPhase::Live;
         for pending in held {
-            self.ready.push_back(AppendStep::Message(pending));
+            self.ready.push_back(AppendQueueItem::Message(pending));
         }
     }
 
@@ -375,7 +378,7 @@ impl Sequencer {
         self.phase = SequencerPhase::Live;
         for pending in self.held.take() {
             if last.is_none_or(|last| is_newer(&pending.message, last)) {
-                self.ready.push_back(AppendStep::Message(pending));
+                self.ready.push_back(AppendQueueItem::Message(pending));
             }
         }
     }

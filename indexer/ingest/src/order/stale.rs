@@ -2,8 +2,8 @@
 
 use proto_model::{Cursor, Outcome};
 
-use super::work::AppendStep;
-use super::{Sequencer, SequencerNote, SequencerPhase, position};
+use super::work::AppendQueueItem;
+use super::{Sequencer, SequencerDiagnosticEvent, SequencerPhase, position};
 use crate::translate::pending::PendingMessage;
 
 /// Tracks the resets that stale messages caused, until the publisher is past those messages.
@@ -51,7 +51,7 @@ impl Sequencer {
                 // Messages from before the newest connection belong to an ended incarnation.
                 return self.reset_and_retry(messages.split_off(joined_at.unwrap_or(0)));
             }
-            self.notes.push(SequencerNote::ClockWentBack);
+            self.notes.push(SequencerDiagnosticEvent::ClockWentBack);
             self.finish_messages(messages, outcome);
             return self.mark_suspect();
         }
@@ -113,7 +113,7 @@ impl Sequencer {
     fn reset_and_retry(&mut self, messages: Vec<PendingMessage>) {
         let sequences = messages.iter().map(|message| message.message.sequence);
         self.stale_detector.reset_for(sequences.max().unwrap_or(0));
-        self.notes.push(SequencerNote::ClockWentBack);
+        self.notes.push(SequencerDiagnosticEvent::ClockWentBack);
 
         let waiting = self.ready.take_messages().chain(self.held.take());
         let live: Vec<PendingMessage> = messages
@@ -127,8 +127,8 @@ impl Sequencer {
 
     pub(super) fn mark_suspect(&mut self) {
         self.ready
-            .push_front(AppendStep::MarkSuspect(self.incarnation()));
-        self.propose_downgrade(SequencerNote::MarkedSuspect);
+            .push_front(AppendQueueItem::MarkSuspect(self.incarnation()));
+        self.propose_downgrade(SequencerDiagnosticEvent::MarkedSuspect);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::translate::pending::{PendingMessage, events_command, take_changes_bac
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
 /// [`Sequencer::put_back`] if it was not appended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum AppendWork {
+pub(crate) enum PlannedStoreCommand {
     Messages(Vec<PendingMessage>),
     /// Append no messages, only to learn the publisher's cursor.
     AskCursor,
@@ -30,7 +30,7 @@ pub(crate) enum AppendWork {
     },
 }
 
-impl AppendWork {
+impl PlannedStoreCommand {
     /// Takes back what [`Sequencer::take_command`] has moved into the command.
     #[must_use]
     pub(crate) fn restored_from(mut self, command: Command) -> Self {
@@ -51,7 +51,7 @@ impl AppendWork {
 impl Sequencer {
     /// The next command to append, within the limits `messages` and `bytes` but with at least one
     /// message. `None` while a command is in flight.
-    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<AppendWork> {
+    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<PlannedStoreCommand> {
         if self.is_command_in_flight || self.awaits_cross_check() {
             return None;
         }
@@ -63,35 +63,39 @@ impl Sequencer {
     /// The sequence of the next step, if that is a live message.
     pub(crate) fn next_live_sequence(&self) -> Option<u64> {
         match self.ready.front()? {
-            AppendStep::Message(next) if !next.replayed => Some(next.message.sequence),
+            AppendQueueItem::Message(next) if !next.replayed => Some(next.message.sequence),
             _ => None,
         }
     }
 
-    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<AppendWork> {
+    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<PlannedStoreCommand> {
         match self.ready.front() {
-            Some(AppendStep::Message(_)) => Some(AppendWork::Messages(
+            Some(AppendQueueItem::Message(_)) => Some(PlannedStoreCommand::Messages(
                 self.ready.next_messages(messages, bytes),
             )),
-            Some(AppendStep::Gap { .. }) if self.rechecks_gap() => Some(AppendWork::AskCursor),
-            Some(AppendStep::Gap { next }) => {
-                let work = AppendWork::Gap {
+            Some(AppendQueueItem::Gap { .. }) if self.rechecks_gap() => {
+                Some(PlannedStoreCommand::AskCursor)
+            }
+            Some(AppendQueueItem::Gap { next }) => {
+                let work = PlannedStoreCommand::Gap {
                     incarnation: self.incarnation(),
                     next: *next,
                 };
                 self.ready.pop_front();
 
                 // The gap records that the next message may not continue the stored ones.
-                if let Some(AppendStep::Message(found)) = self.ready.steps.front_mut() {
+                if let Some(AppendQueueItem::Message(found)) = self.ready.steps.front_mut() {
                     found.unverified = false;
                 }
                 Some(work)
             }
             // These two steps name the incarnation, so the cursor must be read first.
-            Some(AppendStep::Reset(_) | AppendStep::MarkSuspect(_)) if self.cursor.is_none() => {
-                Some(AppendWork::AskCursor)
+            Some(AppendQueueItem::Reset(_) | AppendQueueItem::MarkSuspect(_))
+                if self.cursor.is_none() =>
+            {
+                Some(PlannedStoreCommand::AskCursor)
             }
-            Some(&AppendStep::Reset(cause)) => {
+            Some(&AppendQueueItem::Reset(cause)) => {
                 self.ready.pop_front();
 
                 let Some(incarnation) = self.cursor().and_then(|cursor| cause.ends(cursor)) else {
@@ -99,43 +103,43 @@ impl Sequencer {
                     return self.next_work(messages, bytes);
                 };
                 if self.may_append_restart && !matches!(cause, ResetCause::Contradicted(_)) {
-                    return Some(AppendWork::Restart { incarnation });
+                    return Some(PlannedStoreCommand::Restart { incarnation });
                 }
-                Some(AppendWork::Reset { incarnation })
+                Some(PlannedStoreCommand::Reset { incarnation })
             }
-            Some(&AppendStep::MarkSuspect(incarnation)) => {
+            Some(&AppendQueueItem::MarkSuspect(incarnation)) => {
                 self.ready.pop_front();
 
                 let Some(cursor) = self.cursor() else {
                     return self.next_work(messages, bytes);
                 };
-                Some(AppendWork::Gap {
+                Some(PlannedStoreCommand::Gap {
                     incarnation: incarnation.or(Some(cursor.incarnation)),
                     next: cursor.next,
                 })
             }
-            None => self.asks_cursor().then_some(AppendWork::AskCursor),
+            None => self.asks_cursor().then_some(PlannedStoreCommand::AskCursor),
         }
     }
 
     /// Requeues, at the front, a command that was not appended.
-    pub(crate) fn put_back(&mut self, work: AppendWork) {
+    pub(crate) fn put_back(&mut self, work: PlannedStoreCommand) {
         self.is_command_in_flight = false;
         match work {
-            AppendWork::Messages(messages) => self.put_messages_back(messages),
-            AppendWork::Gap { incarnation, next } if incarnation == self.incarnation() => {
-                self.ready.push_front(AppendStep::Gap { next });
+            PlannedStoreCommand::Messages(messages) => self.put_messages_back(messages),
+            PlannedStoreCommand::Gap { incarnation, next } if incarnation == self.incarnation() => {
+                self.ready.push_front(AppendQueueItem::Gap { next });
             }
-            AppendWork::Reset { incarnation } => {
+            PlannedStoreCommand::Reset { incarnation } => {
                 let cause = ResetCause::Contradicted(Some(incarnation));
-                self.ready.push_front(AppendStep::Reset(cause));
+                self.ready.push_front(AppendQueueItem::Reset(cause));
             }
-            AppendWork::Restart { incarnation } => {
+            PlannedStoreCommand::Restart { incarnation } => {
                 let cause = ResetCause::Ended(Some(incarnation));
-                self.ready.push_front(AppendStep::Reset(cause));
+                self.ready.push_front(AppendQueueItem::Reset(cause));
             }
             // That gap is about an incarnation that has ended.
-            AppendWork::Gap { .. } | AppendWork::AskCursor => {}
+            PlannedStoreCommand::Gap { .. } | PlannedStoreCommand::AskCursor => {}
         }
     }
 
@@ -143,44 +147,44 @@ impl Sequencer {
     /// flight.
     pub(crate) fn put_messages_back(&mut self, messages: Vec<PendingMessage>) {
         for message in messages.into_iter().rev() {
-            self.ready.push_front(AppendStep::Message(message));
+            self.ready.push_front(AppendQueueItem::Message(message));
         }
     }
 
     /// [`Self::take`] as a command. `model` is the one that the publisher serves.
     ///
-    /// The work lacks its changes until [`AppendWork::restored_from`], which must precede its return.
+    /// The work lacks its changes until [`PlannedStoreCommand::restored_from`], which must precede its return.
     pub(crate) fn take_command(
         &mut self,
         publisher: Publisher,
         model: &str,
         messages: usize,
         bytes: usize,
-    ) -> Option<(Command, AppendWork)> {
+    ) -> Option<(Command, PlannedStoreCommand)> {
         let mut work = self.take(messages, bytes)?;
 
         let command = match &mut work {
-            AppendWork::Messages(messages) => {
+            PlannedStoreCommand::Messages(messages) => {
                 let (command, taken) = events_command(publisher, messages);
                 self.put_messages_back(messages.split_off(taken));
                 Command::Events(command)
             }
-            AppendWork::AskCursor => Command::Events(EventsCommand {
+            PlannedStoreCommand::AskCursor => Command::Events(EventsCommand {
                 publisher,
                 model: model.to_owned(),
                 spaces: Vec::new(),
                 messages: Vec::new(),
             }),
-            AppendWork::Gap { incarnation, next } => Command::Gap {
+            PlannedStoreCommand::Gap { incarnation, next } => Command::Gap {
                 publisher,
                 incarnation: *incarnation,
                 next: *next,
             },
-            AppendWork::Restart { incarnation } => Command::Restart {
+            PlannedStoreCommand::Restart { incarnation } => Command::Restart {
                 publisher,
                 incarnation: *incarnation,
             },
-            AppendWork::Reset { incarnation } => Command::Reset {
+            PlannedStoreCommand::Reset { incarnation } => Command::Reset {
                 publisher,
                 incarnation: *incarnation,
             },
@@ -193,7 +197,7 @@ impl Sequencer {
 
 /// What happened, for counters and findings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SequencerNote {
+pub(crate) enum SequencerDiagnosticEvent {
     /// A live message was seen before.
     LiveDuplicate,
     /// A live message was dropped because too many are held back; a replay will fetch it.
@@ -225,7 +229,7 @@ pub(crate) enum SequencerNote {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum AppendStep {
+pub(super) enum AppendQueueItem {
     Message(PendingMessage),
     Gap {
         next: u64,
@@ -262,7 +266,7 @@ impl ResetCause {
     }
 }
 
-impl AppendStep {
+impl AppendQueueItem {
     /// Whether the step lowers the trust or drops blocks on evidence that only this ingestor has.
     pub(super) fn is_downgrade(&self) -> bool {
         !matches!(
@@ -282,26 +286,26 @@ impl AppendStep {
 /// The steps that wait to be appended, in order.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
-    steps: VecDeque<AppendStep>,
+    steps: VecDeque<AppendQueueItem>,
     bytes: usize,
 }
 
 impl ReadyQueue {
-    pub(super) fn push_back(&mut self, step: AppendStep) {
+    pub(super) fn push_back(&mut self, step: AppendQueueItem) {
         self.bytes += step.bytes();
         self.steps.push_back(step);
     }
 
-    pub(super) fn push_front(&mut self, step: AppendStep) {
+    pub(super) fn push_front(&mut self, step: AppendQueueItem) {
         self.bytes += step.bytes();
         self.steps.push_front(step);
     }
 
-    pub(super) fn front(&self) -> Option<&AppendStep> {
+    pub(super) fn front(&self) -> Option<&AppendQueueItem> {
         self.steps.front()
     }
 
-    pub(super) fn pop_front(&mut self) -> Option<AppendStep> {
+    pub(super) fn pop_front(&mut self) -> Option<AppendQueueItem> {
         let step = self.steps.pop_front()?;
         self.bytes = self.bytes.saturating_sub(step.bytes());
         Some(step)
@@ -315,8 +319,10 @@ impl ReadyQueue {
     pub(super) fn take_messages(&mut self) -> impl Iterator<Item = PendingMessage> + use<> {
         let steps = std::mem::take(self).steps.into_iter();
         steps.filter_map(|step| match step {
-            AppendStep::Message(message) => Some(message),
-            AppendStep::Gap { .. } | AppendStep::Reset(_) | AppendStep::MarkSuspect(_) => None,
+            AppendQueueItem::Message(message) => Some(message),
+            AppendQueueItem::Gap { .. }
+            | AppendQueueItem::Reset(_)
+            | AppendQueueItem::MarkSuspect(_) => None,
         })
     }
 
@@ -336,12 +342,12 @@ impl ReadyQueue {
     pub(super) fn next_messages(&mut self, messages: usize, bytes: usize) -> Vec<PendingMessage> {
         let mut taken = Vec::with_capacity(self.steps.len().min(messages));
         let mut size = 0;
-        while let Some(AppendStep::Message(next)) = self.front() {
+        while let Some(AppendQueueItem::Message(next)) = self.front() {
             size += next.bytes();
             if !taken.is_empty() && (taken.len() >= messages || size > bytes) {
                 break;
             }
-            if let Some(AppendStep::Message(next)) = self.pop_front() {
+            if let Some(AppendQueueItem::Message(next)) = self.pop_front() {
                 taken.push(next);
             }
         }

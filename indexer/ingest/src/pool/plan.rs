@@ -7,7 +7,7 @@ use proto_model::{Endpoint, Publisher, Rank};
 
 use crate::decode::Topic;
 use crate::findings::FindingText;
-use crate::lease::EngineAssignment;
+use crate::lease::EngineOwnerLeases;
 use crate::pool_engine::{PoolEngine, RankSockets};
 use crate::random::HashState;
 
@@ -138,7 +138,7 @@ fn identity<'a>(engine: &'a PoolEngine, cluster: &str) -> Option<(Endpoint, &'a 
 pub(super) fn left_to_others(
     engines: &[PoolEngine],
     cluster: &str,
-    division: &EngineAssignment,
+    division: &EngineOwnerLeases,
 ) -> BTreeSet<SocketAddr> {
     let is_left = |engine: &&PoolEngine| {
         let sockets = &engine.sockets;

@@ -8,7 +8,7 @@ use proto_model::Endpoint;
 use super::plan::names;
 use crate::findings::FindingText;
 use crate::pool_engine::PoolEngine;
-use crate::publishers::PublisherView;
+use crate::publishers::PublisherStatusSnapshot;
 
 /// A finding lists no more ranks than this.
 const LISTED_RANKS_MAX: usize = 16;
@@ -19,7 +19,7 @@ pub(super) fn ranks_unheard(
     engines: &[PoolEngine],
     is_checked: impl Fn(&PoolEngine) -> bool,
     cluster: &str,
-    views: &[PublisherView],
+    views: &[PublisherStatusSnapshot],
     silent: &[IpAddr],
 ) -> BTreeMap<String, FindingText> {
     let mut connected: HashMap<&Endpoint, Vec<u32>> = HashMap::new();

@@ -8,7 +8,7 @@ use super::Publishers;
 use super::tracked::TrackedPublisher;
 use crate::findings::{FindingKind, FindingText, Findings};
 use crate::receive::queue::ConnectionId;
-use crate::receive::resolver::PublisherStream;
+use crate::receive::resolver::PublisherStreamDescriptor;
 
 impl Publishers {
     /// Records that the publisher uses the stream's replay address. Returns whether another engine
@@ -16,7 +16,7 @@ impl Publishers {
     pub(super) fn claim_replay(
         &mut self,
         publisher: &Arc<Publisher>,
-        stream: &PublisherStream,
+        stream: &PublisherStreamDescriptor,
     ) -> bool {
         let Some(address) = &stream.replay else {
             return false;

@@ -10,7 +10,7 @@ use super::Publishers;
 use super::tracked::check_port;
 use crate::findings::FindingKind;
 use crate::receive::queue::ConnectionId;
-use crate::receive::resolver::PublisherStream;
+use crate::receive::resolver::PublisherStreamDescriptor;
 
 #[derive(Debug, Default)]
 pub(super) struct OpenConnection {
@@ -26,7 +26,7 @@ impl Publishers {
     pub(crate) fn opened(
         &mut self,
         connection: ConnectionId,
-        stream: Option<&PublisherStream>,
+        stream: Option<&PublisherStreamDescriptor>,
         time: Instant,
     ) {
         let open = self.connections.entry(connection).or_default();
@@ -80,7 +80,7 @@ impl Publishers {
         &mut self,
         publisher: &Arc<Publisher>,
         connection: ConnectionId,
-        stream: &PublisherStream,
+        stream: &PublisherStreamDescriptor,
     ) {
         let open = self.connections.entry(connection).or_default();
         open.publishers.push(Arc::clone(publisher));

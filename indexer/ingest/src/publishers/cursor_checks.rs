@@ -18,7 +18,7 @@ use crate::lease::HEARD_WITHIN;
 /// A check is due when the confirmed sign of life is this old, which is at every second renewal.
 const CHECK_AFTER: Duration = RENEWAL_INTERVAL.saturating_mul(2);
 
-pub(crate) struct CursorCheck {
+pub(crate) struct PendingCursorCheck {
     pub(super) publisher: Arc<Publisher>,
     pub(super) expected: Option<Cursor>,
     /// The sign of life that the expected cursor confirms.
@@ -27,7 +27,7 @@ pub(crate) struct CursorCheck {
     pub(super) confirmed_at: Option<Instant>,
 }
 
-impl CursorCheck {
+impl PendingCursorCheck {
     pub(crate) fn command(&self) -> Command {
         cursor_query(Publisher::clone(&self.publisher))
     }
@@ -40,13 +40,13 @@ impl CursorCheck {
 
 impl Publishers {
     /// A check that is not appended needs no answer. It is due again at the next call.
-    pub(crate) fn due_cursor_checks(&mut self) -> Vec<CursorCheck> {
+    pub(crate) fn due_cursor_checks(&mut self) -> Vec<PendingCursorCheck> {
         let connected = self.known.iter_mut().filter_map(|(publisher, known)| {
             let sequencer = &mut known.sequencer;
             if known.connections.is_empty() || !sequencer.is_up_to_date() {
                 return None;
             }
-            Some(CursorCheck {
+            Some(PendingCursorCheck {
                 publisher: Arc::clone(publisher),
                 expected: sequencer.cursor(),
                 alive_at: sequencer.update_caught_up()?,
@@ -56,7 +56,7 @@ impl Publishers {
 
         // The successor of a stopping ingestor may be waiting to cross-check with its lease.
         let is_leaving = self.lease.is_leaving();
-        let is_due = |check: &CursorCheck| {
+        let is_due = |check: &PendingCursorCheck| {
             Some(check.alive_at) > check.confirmed_at
                 && check.alive_at.elapsed() < HEARD_WITHIN
                 && (is_leaving || check.is_unconfirmed_for(CHECK_AFTER))
@@ -67,7 +67,11 @@ impl Publishers {
             .collect()
     }
 
-    pub(crate) fn finish_cursor_check(&mut self, check: &CursorCheck, stored: Option<Cursor>) {
+    pub(crate) fn finish_cursor_check(
+        &mut self,
+        check: &PendingCursorCheck,
+        stored: Option<Cursor>,
+    ) {
         let is_urgent = self.lease.is_leaving() || check.is_unconfirmed_for(HEARD_WITHIN);
         self.wants_renewal |= is_urgent && self.lease.is_in_use();
 

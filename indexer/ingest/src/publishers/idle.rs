@@ -29,9 +29,9 @@ use proto_model::{Cursor, Publisher};
 use tokio::time::Instant;
 
 use super::connections::OpenConnection;
-use super::{CursorCheck, Publishers};
+use super::{PendingCursorCheck, Publishers};
 use crate::append::cursors;
-use crate::lease::{HEARD_WITHIN, HeardStatus};
+use crate::lease::{HEARD_WITHIN, PublisherFreshness};
 use crate::order::has_same_messages;
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::{ip_of, replay_address};
@@ -72,7 +72,7 @@ enum IdleCheckStatus {
 }
 
 /// The result of a check: whether the store has all messages of an idle engine.
-pub(crate) struct IdleCheckResult {
+pub(crate) struct IdleCursorCheckResult {
     publisher: Publisher,
     matched_at: Instant,
     /// `None` unless the store is up to date.
@@ -86,7 +86,7 @@ impl Publishers {
         &mut self,
         store: &Arc<dyn IndexWriter>,
         limit: usize,
-    ) -> Vec<BoxFuture<'static, IdleCheckResult>> {
+    ) -> Vec<BoxFuture<'static, IdleCursorCheckResult>> {
         let now = Instant::now();
         self.expire_idle_matches(now);
 
@@ -101,8 +101,8 @@ impl Publishers {
             };
             self.idle.by_publisher.insert(publisher.clone(), engine);
 
-            let check: BoxFuture<'static, IdleCheckResult> = Box::pin(async move {
-                IdleCheckResult {
+            let check: BoxFuture<'static, IdleCursorCheckResult> = Box::pin(async move {
+                IdleCursorCheckResult {
                     publisher,
                     matched_at: now,
                     cursor: checking.await,
@@ -113,7 +113,7 @@ impl Publishers {
         checks
     }
 
-    pub(crate) fn finish_idle_check(&mut self, check: &IdleCheckResult) {
+    pub(crate) fn finish_idle_check(&mut self, check: &IdleCursorCheckResult) {
         let engine = self.idle.by_publisher.get_mut(&check.publisher);
         let Some(engine) = engine.filter(|engine| engine.matched_at == check.matched_at) else {
             return;
@@ -131,7 +131,11 @@ impl Publishers {
     }
 
     /// Takes the cursor that the store has for a matched publisher.
-    pub(super) fn confirm_idle_match(&mut self, check: &CursorCheck, stored: Option<Cursor>) {
+    pub(super) fn confirm_idle_match(
+        &mut self,
+        check: &PendingCursorCheck,
+        stored: Option<Cursor>,
+    ) {
         let Some(engine) = self.idle.by_publisher.get_mut(&*check.publisher) else {
             return;
         };
@@ -301,11 +305,11 @@ impl IdleEngines {
     pub(super) fn cursor_checks(
         &self,
         open: &HashMap<ConnectionId, OpenConnection>,
-    ) -> impl Iterator<Item = CursorCheck> {
+    ) -> impl Iterator<Item = PendingCursorCheck> {
         self.by_publisher
             .iter()
             .filter_map(move |(publisher, engine)| {
-                Some(CursorCheck {
+                Some(PendingCursorCheck {
                     expected: Some(engine.cursor()?),
                     alive_at: alive_at(&engine.connections, open)?,
                     confirmed_at: engine.confirmed_at,
@@ -317,12 +321,12 @@ impl IdleEngines {
     pub(super) fn statuses<'a>(
         &'a self,
         open: &'a HashMap<ConnectionId, OpenConnection>,
-    ) -> impl Iterator<Item = HeardStatus<'a>> {
+    ) -> impl Iterator<Item = PublisherFreshness<'a>> {
         let heard = self
             .by_publisher
             .iter()
             .filter(|(_, engine)| engine.is_heard());
-        heard.map(move |(publisher, engine)| HeardStatus {
+        heard.map(move |(publisher, engine)| PublisherFreshness {
             publisher,
             heard_at: engine.confirmed_at,
             caught_up_at: alive_at(&engine.connections, open),

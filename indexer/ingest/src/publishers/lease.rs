@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::tracked::TrackedPublisher;
 use super::{COMMAND_BYTES, PublisherWork, Publishers};
-use crate::lease::{EngineAssignment, HeardStatus};
+use crate::lease::{EngineOwnerLeases, PublisherFreshness};
 use crate::receive::resolver::ip_of;
 
 impl Publishers {
@@ -62,7 +62,7 @@ impl Publishers {
             }
             sequencer.begin_cross_check(now);
 
-            statuses.push(HeardStatus {
+            statuses.push(PublisherFreshness {
                 publisher,
                 heard_at: sequencer.confirmed_at().max(with_batch),
                 caught_up_at: sequencer.update_caught_up(),
@@ -140,7 +140,7 @@ impl Publishers {
         !self.waiting.is_empty()
     }
 
-    pub(crate) fn division(&self) -> EngineAssignment {
+    pub(crate) fn division(&self) -> EngineOwnerLeases {
         self.lease.division()
     }
 

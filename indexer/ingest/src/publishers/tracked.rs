@@ -12,12 +12,12 @@ use super::decode_steps::DecodeStepDetector;
 use crate::address::TcpAddress;
 use crate::decode::unclear_port;
 use crate::findings::{FindingKind, FindingText, Findings};
-use crate::order::{Sequencer, SequencerNote, SequencerSettings};
+use crate::order::{Sequencer, SequencerDiagnosticEvent, SequencerSettings};
 use crate::receive::queue::ConnectionId;
-use crate::receive::resolver::PublisherStream;
+use crate::receive::resolver::PublisherStreamDescriptor;
 use crate::translate::models::ModelRules;
-use crate::translate::{TranslateContext, Translator};
-use crate::zmtp::Reservation;
+use crate::translate::{SharedTranslatorResources, Translator};
+use crate::zmtp::MemoryReservation;
 
 /// Tries of a replay before the missing messages are given up as lost.
 const REPLAY_ATTEMPTS: u32 = 4;
@@ -28,7 +28,7 @@ const HELD_MESSAGES: usize = 4096;
 
 /// One publisher at this moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublisherView {
+pub struct PublisherStatusSnapshot {
     pub publisher: Publisher,
     pub model: String,
     /// Open connections that deliver its messages.
@@ -57,7 +57,7 @@ pub struct PublisherView {
     pub unreadable: u64,
 }
 
-impl PublisherView {
+impl PublisherStatusSnapshot {
     /// Messages received but not yet in the store.
     #[must_use]
     pub fn lag(&self) -> u64 {
@@ -70,11 +70,11 @@ impl PublisherView {
 pub(crate) struct TrackedPublisher {
     pub(crate) sequencer: Sequencer,
     pub(crate) translator: Translator,
-    /// Each with its [`PublisherStream::named_by`].
+    /// Each with its [`PublisherStreamDescriptor::named_by`].
     pub(crate) connections: Vec<(ConnectionId, Option<IpAddr>)>,
     /// Its messages' reservations in their connections' shares. They are released when no message
     /// waits for a batch.
-    pub(crate) shares: Vec<Reservation>,
+    pub(crate) shares: Vec<MemoryReservation>,
     /// Whether it waits for a batch.
     pub(crate) queued: bool,
     pub(crate) decode_steps: DecodeStepDetector,
@@ -89,9 +89,9 @@ pub(crate) struct TrackedPublisher {
     pub(crate) replay_watch: Option<AbortHandle>,
     /// The task that waits for a publisher without a connection to be absent.
     pub(crate) absence_watch: Option<AbortHandle>,
-    /// Its newest connection's [`PublisherStream::topic`].
+    /// Its newest connection's [`PublisherStreamDescriptor::topic`].
     pub(crate) topic: Option<Arc<str>>,
-    /// Its newest connection's [`PublisherStream::is_pooled`].
+    /// Its newest connection's [`PublisherStreamDescriptor::is_pooled`].
     pub(crate) is_pooled: bool,
     /// Whether another engine has the same replay address.
     pub(crate) shares_replay: bool,
@@ -182,22 +182,31 @@ impl TrackedPublisher {
     }
 
     /// Counts and reports what the sequencer noticed.
-    pub(crate) fn report_notes(&mut self, publisher: &Publisher, context: &TranslateContext) {
+    pub(crate) fn report_notes(
+        &mut self,
+        publisher: &Publisher,
+        context: &SharedTranslatorResources,
+    ) {
         for note in self.sequencer.take_notes() {
             self.note(note, publisher, context);
         }
     }
 
-    fn note(&mut self, note: SequencerNote, publisher: &Publisher, context: &TranslateContext) {
+    fn note(
+        &mut self,
+        note: SequencerDiagnosticEvent,
+        publisher: &Publisher,
+        context: &SharedTranslatorResources,
+    ) {
         let metrics = &context.metrics;
         let findings = &context.findings;
         let subject = || publisher.to_string();
 
         match note {
-            SequencerNote::LiveDuplicate => metrics.messages.add("duplicate", 1),
-            SequencerNote::HeldDropped => metrics.messages.add("held_dropped", 1),
-            SequencerNote::GapFound(count) => metrics.gaps.add("found", count.max(1)),
-            SequencerNote::GapGivenUp(count) => {
+            SequencerDiagnosticEvent::LiveDuplicate => metrics.messages.add("duplicate", 1),
+            SequencerDiagnosticEvent::HeldDropped => metrics.messages.add("held_dropped", 1),
+            SequencerDiagnosticEvent::GapFound(count) => metrics.gaps.add("found", count.max(1)),
+            SequencerDiagnosticEvent::GapGivenUp(count) => {
                 metrics.gaps.add("lost", count.max(1));
                 self.lost = self.lost.saturating_add(count);
                 // A shared name causes gaps, and has a finding of its own.
@@ -205,11 +214,11 @@ impl TrackedPublisher {
                     findings.add(FindingKind::Lost, &subject(), || self.describe_loss(count));
                 }
             }
-            SequencerNote::JoinedLate(count) => {
+            SequencerDiagnosticEvent::JoinedLate(count) => {
                 metrics.gaps.add("before_start", count);
                 tracing::info!(%publisher, earlier_messages = count, "joined a running engine");
             }
-            SequencerNote::Revalidated => {
+            SequencerDiagnosticEvent::Revalidated => {
                 for kind in [
                     FindingKind::Lost,
                     FindingKind::Unreadable,
@@ -218,31 +227,32 @@ impl TrackedPublisher {
                     findings.clear(kind, &subject());
                 }
             }
-            SequencerNote::Restarted => {
+            SequencerDiagnosticEvent::Restarted => {
                 self.restarts += 1;
                 metrics.restarts.add("state", 1);
                 clear_findings_of_past_engine(&subject(), context);
                 findings.clear(FindingKind::ClockWentBack, &subject());
             }
-            SequencerNote::ResetNeeded => {
+            SequencerDiagnosticEvent::ResetNeeded => {
                 self.restarts += 1;
                 metrics.restarts.add("ingestor", 1);
                 clear_findings_of_past_engine(&subject(), context);
             }
             // The messages of two processes under one name look like that too.
-            SequencerNote::ClockWentBack if self.has_shared_name() => {}
-            SequencerNote::ClockWentBack => {
+            SequencerDiagnosticEvent::ClockWentBack if self.has_shared_name() => {}
+            SequencerDiagnosticEvent::ClockWentBack => {
                 findings.add(FindingKind::ClockWentBack, &subject(), describe_clock);
             }
-            SequencerNote::MarkedSuspect => metrics.gaps.add("doubted", 1),
-            SequencerNote::EndMark => metrics.messages.add("rejected", 1),
-            SequencerNote::ReplayGivenUp | SequencerNote::ReplayUnanswered => {
+            SequencerDiagnosticEvent::MarkedSuspect => metrics.gaps.add("doubted", 1),
+            SequencerDiagnosticEvent::EndMark => metrics.messages.add("rejected", 1),
+            SequencerDiagnosticEvent::ReplayGivenUp
+            | SequencerDiagnosticEvent::ReplayUnanswered => {
                 metrics.replays.add("given_up", 1);
                 findings.add(FindingKind::NoReplay, &subject(), || {
                     self.describe_missing_replay()
                 });
             }
-            SequencerNote::Refused => {
+            SequencerDiagnosticEvent::Refused => {
                 self.refused = true;
                 metrics.messages.add("refused", 1);
                 findings.add(FindingKind::Refused, &subject(), describe_refusal);
@@ -281,8 +291,8 @@ impl TrackedPublisher {
         }
     }
 
-    pub(crate) fn view(&self, publisher: &Publisher) -> PublisherView {
-        PublisherView {
+    pub(crate) fn view(&self, publisher: &Publisher) -> PublisherStatusSnapshot {
+        PublisherStatusSnapshot {
             publisher: publisher.clone(),
             model: self.translator.model().name.to_string(),
             connections: self.connections.len(),
@@ -320,7 +330,11 @@ fn describe_refusal() -> FindingText {
 }
 
 /// Reports an IPv6 address whose last group may be meant as a port.
-pub(crate) fn check_port(publisher: &Publisher, stream: &PublisherStream, findings: &Findings) {
+pub(crate) fn check_port(
+    publisher: &Publisher,
+    stream: &PublisherStreamDescriptor,
+    findings: &Findings,
+) {
     let address = publisher.endpoint.address();
     let port = stream
         .named_by
@@ -336,7 +350,7 @@ pub(crate) fn check_port(publisher: &Publisher, stream: &PublisherStream, findin
 }
 
 /// The new engine may have other settings. Findings that still apply return with its next event.
-fn clear_findings_of_past_engine(subject: &str, context: &TranslateContext) {
+fn clear_findings_of_past_engine(subject: &str, context: &SharedTranslatorResources) {
     for kind in [
         FindingKind::Unreadable,
         FindingKind::Lost,

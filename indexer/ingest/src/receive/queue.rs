@@ -19,11 +19,11 @@ use common_server::metrics::SignedGauge;
 use proto_model::Endpoint;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::resolver::PublisherStream;
+use super::resolver::PublisherStreamDescriptor;
 use crate::metrics::IngestMetrics;
 use crate::settings::IngestSettings;
 use crate::translate::ReceivedMessage;
-use crate::zmtp::{ConnectingSide, Reservation, SharedMemoryBudget};
+use crate::zmtp::{ConnectingSide, MemoryReservation, SharedMemoryBudget};
 
 /// Bytes on the wire of one connection's messages that wait for a batch. A larger burst waits alone.
 const SHARE_BYTES: usize = 1 << 20;
@@ -53,7 +53,7 @@ pub(crate) enum ConnectionEvent {
     Opened {
         connection: ConnectionId,
         /// `None` if only its messages tell who publishes.
-        stream: Option<Arc<PublisherStream>>,
+        stream: Option<Arc<PublisherStreamDescriptor>>,
         time: tokio::time::Instant,
     },
     /// All that the engine had sent at `time` is before this in the queue.
@@ -91,20 +91,20 @@ pub(crate) struct MessageBurst {
     pub(crate) runs: Vec<PublisherMessages>,
     pub(crate) permit: QueuePermit,
     /// Its part of the connection's share.
-    pub(crate) share: Reservation,
+    pub(crate) share: MemoryReservation,
 }
 
 /// Consecutive messages of one publisher.
 #[derive(Debug)]
 pub(crate) struct PublisherMessages {
-    pub(crate) stream: Arc<PublisherStream>,
+    pub(crate) stream: Arc<PublisherStreamDescriptor>,
     pub(crate) messages: Vec<ReceivedMessage>,
 }
 
 /// Capacity in the queue, released on drop.
 #[derive(Debug)]
 pub(crate) struct QueuePermit {
-    _reservation: Reservation,
+    _reservation: MemoryReservation,
     places: OwnedSemaphorePermit,
     size: i64,
     messages: SignedGauge,
@@ -128,7 +128,7 @@ pub(crate) struct QueueSender {
     share_bytes: usize,
     /// The most messages that [`Self::admit`] takes at a time.
     pub(crate) burst_messages: usize,
-    pub(crate) time_slice: TimeSlice,
+    pub(crate) time_slice: IngestThreadYielder,
     metrics: IngestMetrics,
 }
 
@@ -144,7 +144,7 @@ impl QueueSender {
             messages: Arc::new(Semaphore::new(settings.queue_messages)),
             share_bytes: share_bytes(settings),
             burst_messages: BURST_MESSAGES.min(settings.queue_messages),
-            time_slice: TimeSlice::new(settings),
+            time_slice: IngestThreadYielder::new(settings),
             metrics: metrics.clone(),
         };
         (sender, receiver)
@@ -162,7 +162,7 @@ impl QueueSender {
         share: &SharedMemoryBudget,
         messages: usize,
         size: usize,
-    ) -> Option<(Reservation, QueuePermit)> {
+    ) -> Option<(MemoryReservation, QueuePermit)> {
         let counted = size.max(messages * MESSAGE_BYTES_MIN);
         let share = self.reserve(share, counted).await?;
         let reservation = self.reserve(&self.bytes, counted).await?;
@@ -185,7 +185,7 @@ impl QueueSender {
         Some((share, permit))
     }
 
-    async fn reserve(&self, budget: &SharedMemoryBudget, size: usize) -> Option<Reservation> {
+    async fn reserve(&self, budget: &SharedMemoryBudget, size: usize) -> Option<MemoryReservation> {
         if let Some(reservation) = budget.try_take(size) {
             return Some(reservation);
         }
@@ -217,11 +217,11 @@ const TIME_SLICE: Duration = Duration::from_micros(200);
 /// without yielding (`loadtest-bench score`). Other processes do not yield, because that takes a
 /// system call, and on a busy machine loses the processor's caches to another program.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimeSlice {
+pub(crate) struct IngestThreadYielder {
     is_limited: bool,
 }
 
-impl TimeSlice {
+impl IngestThreadYielder {
     pub(crate) fn new(settings: &IngestSettings) -> Self {
         Self {
             is_limited: settings.yields_to_queries,

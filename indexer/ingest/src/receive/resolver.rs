@@ -14,7 +14,7 @@ const RANK_MAX: u32 = 65_535;
 
 /// One publisher's stream of messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PublisherStream {
+pub(crate) struct PublisherStreamDescriptor {
     pub(crate) publisher: Publisher,
     /// The model as the topic or the configuration names it.
     pub(crate) model: String,
@@ -36,7 +36,7 @@ pub(crate) struct PublisherResolver {
     /// Whether the identity takes precedence over the topic.
     identity_overrides: bool,
     rank: u32,
-    replay: ReplaySocket,
+    replay: ReplayAddressRule,
     require_source_address: bool,
     is_pooled: bool,
     /// The topics to subscribe to.
@@ -44,7 +44,7 @@ pub(crate) struct PublisherResolver {
 }
 
 #[derive(Debug)]
-enum ReplaySocket {
+enum ReplayAddressRule {
     Absent,
     Address(TcpAddress),
     /// On the topic's host, this port + rank.
@@ -93,7 +93,7 @@ impl PublisherResolver {
             rank,
             replay: settings
                 .replay_port
-                .map_or(ReplaySocket::Absent, ReplaySocket::TopicPort),
+                .map_or(ReplayAddressRule::Absent, ReplayAddressRule::TopicPort),
             require_source_address: settings.require_source_address,
             is_pooled: false,
             topic_prefix: settings.topic_prefix.clone(),
@@ -113,11 +113,11 @@ impl PublisherResolver {
             events.is_ok_and(|events| events.host() == replay.host())
         };
         let replay = match replay {
-            None => ReplaySocket::Absent,
+            None => ReplayAddressRule::Absent,
             Some(replay) if may_be_many && is_same_host(&replay) => {
-                ReplaySocket::RemotePort(replay.port())
+                ReplayAddressRule::RemotePort(replay.port())
             }
-            Some(replay) => ReplaySocket::Address(replay),
+            Some(replay) => ReplayAddressRule::Address(replay),
         };
 
         Ok(Self {
@@ -144,7 +144,7 @@ impl PublisherResolver {
             identity: Some((publisher.endpoint, model)),
             identity_overrides: true,
             rank: publisher.rank.0,
-            replay: replay_port.map_or(ReplaySocket::Absent, ReplaySocket::RemotePort),
+            replay: replay_port.map_or(ReplayAddressRule::Absent, ReplayAddressRule::RemotePort),
             require_source_address: false,
             is_pooled: true,
             topic_prefix: topic,
@@ -156,11 +156,11 @@ impl PublisherResolver {
     }
 
     pub(crate) fn has_replay(&self) -> bool {
-        !matches!(self.replay, ReplaySocket::Absent)
+        !matches!(self.replay, ReplayAddressRule::Absent)
     }
 
     /// The stream that the configuration names, known before the first message.
-    pub(crate) fn configured(&self, remote: IpAddr) -> Option<PublisherStream> {
+    pub(crate) fn configured(&self, remote: IpAddr) -> Option<PublisherStreamDescriptor> {
         if !self.identity_overrides {
             return None;
         }
@@ -180,7 +180,7 @@ impl PublisherResolver {
         topic: &str,
         rank: Option<u32>,
         remote: IpAddr,
-    ) -> Result<PublisherStream, ResolveError> {
+    ) -> Result<PublisherStreamDescriptor, ResolveError> {
         // A pooled engine has named the rank of each socket itself.
         let rank = match rank {
             Some(rank) if !self.is_pooled => rank,
@@ -205,7 +205,7 @@ impl PublisherResolver {
                 let address = with_brackets(address, remote);
                 let endpoint = Endpoint::new(&self.cluster, &address)?.canonical();
                 self.check_remote(endpoint.address(), remote)?;
-                Ok(PublisherStream {
+                Ok(PublisherStreamDescriptor {
                     named_by: Some(remote.to_canonical()),
                     topic: Some(topic.into()),
                     ..self.stream(endpoint, model.to_owned(), rank, remote)
@@ -231,17 +231,17 @@ impl PublisherResolver {
         model: String,
         rank: u32,
         remote: IpAddr,
-    ) -> PublisherStream {
+    ) -> PublisherStreamDescriptor {
         let replay = match &self.replay {
-            ReplaySocket::Absent => None,
-            ReplaySocket::Address(address) => Some(address.clone()),
-            ReplaySocket::TopicPort(port) => replay_address(&endpoint, *port, rank),
-            ReplaySocket::RemotePort(port) => {
+            ReplayAddressRule::Absent => None,
+            ReplayAddressRule::Address(address) => Some(address.clone()),
+            ReplayAddressRule::TopicPort(port) => replay_address(&endpoint, *port, rank),
+            ReplayAddressRule::RemotePort(port) => {
                 TcpAddress::new(&remote.to_canonical().to_string(), *port).ok()
             }
         };
 
-        PublisherStream {
+        PublisherStreamDescriptor {
             publisher: Publisher {
                 endpoint,
                 rank: Rank(rank),
@@ -294,7 +294,7 @@ fn host_of(address: &str) -> &str {
 /// Caches a connection's last stream, because nearly every message has the same topic.
 #[derive(Debug, Default)]
 pub(crate) struct LastStreamCache {
-    last: Option<(String, Option<u32>, Arc<PublisherStream>)>,
+    last: Option<(String, Option<u32>, Arc<PublisherStreamDescriptor>)>,
 }
 
 impl LastStreamCache {
@@ -306,7 +306,7 @@ impl LastStreamCache {
         topic: &str,
         rank: Option<Option<u32>>,
         remote: IpAddr,
-    ) -> Result<Arc<PublisherStream>, ResolveError> {
+    ) -> Result<Arc<PublisherStreamDescriptor>, ResolveError> {
         if let Some((last_topic, last_rank, stream)) = &self.last
             && last_topic == topic
             && rank.is_none_or(|rank| rank == *last_rank)

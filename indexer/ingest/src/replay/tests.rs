@@ -5,7 +5,10 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::zmtp::opening;
 
-fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<ReplayReport>) {
+fn replayer(
+    queue_bytes: usize,
+    timeout: Duration,
+) -> (Replayer, mpsc::Receiver<ReplayUpdateEnvelope>) {
     let settings = IngestSettings {
         message_bytes: 1 << 20,
         queue_bytes: Some(common_server::config::ByteSize(queue_bytes as u64)),
@@ -13,7 +16,7 @@ fn replayer(queue_bytes: usize, timeout: Duration) -> (Replayer, mpsc::Receiver<
         replay_timeout: timeout,
         ..IngestSettings::default()
     };
-    let payloads = PayloadSettings {
+    let payloads = PayloadDecodeSettings {
         limits: crate::decode::DecodeLimits::default(),
         keep_originals: Default::default(),
     };

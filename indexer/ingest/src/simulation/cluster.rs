@@ -26,12 +26,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::checks::{NeedlessDowngradeCheck, ScoreAccuracyCheck};
 use self::server::EngineServer;
-use self::store_link::{BatchKind, LateBatches, StoreLink};
+use self::store_link::{BatchDelaySchedule, BatchKind, StoreLink};
 use super::network::{Machine, Network, address_of, events_port};
 use super::scorer::Scorer;
 use super::store::{Store, first_configuration};
 use super::{Random, publisher, random};
-use crate::expiry::PublisherExpiry;
+use crate::expiry::AbsentPublisherTracker;
 use crate::ingestor::Ingestor;
 use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
 use crate::settings::{ConnectSettings, IngestSettings};
@@ -95,7 +95,7 @@ struct Cluster {
     ticks: u64,
     network: Arc<Network>,
     store: Arc<Store>,
-    late: Arc<Mutex<LateBatches>>,
+    late: Arc<Mutex<BatchDelaySchedule>>,
     engines: Vec<EngineServer>,
     ingestors: [Option<RunningIngestor>; INGESTORS],
     /// The ingestors that hand over, and the expiry of each ingestor.
@@ -217,7 +217,7 @@ impl Cluster {
         let monitor = ingestor.monitor();
         let until = ended.clone();
         self.tasks.spawn(async move {
-            let mut expiry = PublisherExpiry::new(FORGET_AFTER, None);
+            let mut expiry = AbsentPublisherTracker::new(FORGET_AFTER, None);
             while !until.is_cancelled() {
                 expiry.remove_expired(&monitor, &*link).await;
                 sleep(Duration::from_secs(1)).await;

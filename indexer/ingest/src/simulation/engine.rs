@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use proto_model::{BlockKey, EngineHash, Medium};
 
-use self::cache::{Block, Cache, UsedCopy};
+use self::cache::{Block, Cache, PinnedBlockSlot};
 use self::hashes::BlockHasher;
 use self::wire::{Event, StoredRun, payload, translated};
 use super::design::EngineVariant;
@@ -57,9 +57,9 @@ struct RunningEngineRequest {
     request: Rc<Request>,
     hashes: Vec<EngineHash>,
     /// The blocks of full attention so far.
-    chain: Vec<UsedCopy>,
+    chain: Vec<PinnedBlockSlot>,
     /// The blocks of the other group, each with its position.
-    markers: Vec<(usize, UsedCopy)>,
+    markers: Vec<(usize, PinnedBlockSlot)>,
     /// The lengths at which a sparse group keeps what a hit needs.
     checkpoints: [usize; 2],
     computed_blocks: usize,
@@ -320,7 +320,7 @@ impl Engine {
         medium: Medium,
         group: u16,
         block: usize,
-    ) -> UsedCopy {
+    ) -> PinnedBlockSlot {
         let block = Block {
             key: running.request.key(group, block),
             hash: running.hashes[block],

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use proto_model::linking::LinkPrompt;
+use proto_model::linking::PromptToLink;
 use proto_model::{
     BlockKey, CacheGroup, Coverage, Extras, KeySpace, Medium, MultimodalKeyForm, Profile,
     PromptExtras, TokenId, content_keys,
@@ -69,8 +69,8 @@ impl Request {
     }
 
     /// The request's first tokens, as a scorer searches them.
-    pub(super) fn link_prompt(&self, tokens: usize) -> LinkPrompt<'_> {
-        LinkPrompt {
+    pub(super) fn link_prompt(&self, tokens: usize) -> PromptToLink<'_> {
+        PromptToLink {
             space: &self.space,
             tokens: &self.tokens[..tokens],
             salt: self.extras.salt.as_ref(),

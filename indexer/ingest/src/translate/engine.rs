@@ -15,7 +15,7 @@ const ADAPTERS: usize = 1024;
 const SPACES: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct EngineTraits {
+pub(super) struct ObservedEngineBehavior {
     /// False until a message shows that the engine is SGLang.
     pub(super) is_sglang: bool,
     /// Only vLLM names the kinds of its groups. That outweighs a tier with one of SGLang's names.
@@ -27,7 +27,7 @@ pub(super) struct EngineTraits {
     replaced: bool,
 }
 
-impl EngineTraits {
+impl ObservedEngineBehavior {
     /// For an engine that has taken over another engine's address.
     pub(super) fn replacement() -> Self {
         Self {
@@ -78,11 +78,11 @@ fn names_gpu_kind(event: &HashedEvent) -> bool {
 
 /// Interns the key spaces of one publisher, so that its messages share them.
 #[derive(Debug, Default)]
-pub(super) struct KeySpaces {
+pub(super) struct KeySpaceInterner {
     known: Vec<(StoreEventAttributes, Arc<KeySpace>)>,
 }
 
-impl KeySpaces {
+impl KeySpaceInterner {
     /// The key space of a store event. Every call must pass the same model.
     pub(super) fn of(&mut self, model: &ModelRules, kind: &StoreEventAttributes) -> Arc<KeySpace> {
         let same = |other: &StoreEventAttributes| {

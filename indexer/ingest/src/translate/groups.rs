@@ -6,7 +6,7 @@
 
 use proto_model::{Extras, GroupNeeds};
 
-use super::hashed::{EventGroup, StoreEventAttributes};
+use super::hashed::{EventCacheGroup, StoreEventAttributes};
 use crate::decode::CacheSpecKind;
 
 /// The most groups that are kept per publisher. No model has more.
@@ -39,7 +39,7 @@ pub(super) enum GroupEventAction {
 
 /// The key space of a group's whole blocks.
 #[derive(Debug)]
-struct GroupFormat {
+struct CacheGroupBlockFormat {
     number: u16,
     block_size: u32,
     extras: Extras,
@@ -51,7 +51,7 @@ struct GroupFormat {
 #[derive(Debug, Default)]
 pub(super) struct GroupClassifier {
     known: Vec<(u16, PrefixCoverage)>,
-    formats: Vec<GroupFormat>,
+    formats: Vec<CacheGroupBlockFormat>,
     /// Whether the engine's first message was seen. If not, another ingestor may have indexed
     /// blocks of incomplete groups.
     since_start: bool,
@@ -60,7 +60,7 @@ pub(super) struct GroupClassifier {
 impl GroupClassifier {
     /// Classifies the group of a store event by its kind. Without a kind, `complete` decides:
     /// whether hashes and tokens agree in number. Only prefix-complete groups agree every time.
-    pub(super) fn stored(&mut self, group: &EventGroup, complete: bool) -> GroupEventAction {
+    pub(super) fn stored(&mut self, group: &EventCacheGroup, complete: bool) -> GroupEventAction {
         let index = self.index(group.number);
         let before = index.map(|index| self.known[index].1);
         let now = match (&group.kind, before) {
@@ -96,7 +96,7 @@ impl GroupClassifier {
 
     /// Records the format of a store with this many blocks. A tail does not change its group's size.
     pub(super) fn note_format(&mut self, kind: &StoreEventAttributes, blocks: usize) {
-        let mut seen = GroupFormat {
+        let mut seen = CacheGroupBlockFormat {
             number: kind.group.number,
             block_size: kind.block_size,
             extras: kind.extras,
@@ -134,7 +134,7 @@ impl GroupClassifier {
         smallest.is_some_and(|known| known.is_proven && size.is_multiple_of(known.block_size))
     }
 
-    fn full_attention(&self) -> impl Iterator<Item = &GroupFormat> {
+    fn full_attention(&self) -> impl Iterator<Item = &CacheGroupBlockFormat> {
         self.formats
             .iter()
             .filter(|known| !matches!(known.extras, Extras::Group(_)))
@@ -173,8 +173,8 @@ fn needs(kind: &CacheSpecKind, window: Option<u32>) -> GroupNeeds {
 mod tests {
     use super::*;
 
-    fn group(number: u16, kind: Option<CacheSpecKind>) -> EventGroup {
-        EventGroup {
+    fn group(number: u16, kind: Option<CacheSpecKind>) -> EventCacheGroup {
+        EventCacheGroup {
             number,
             kind,
             window: Some(64),

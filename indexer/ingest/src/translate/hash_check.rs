@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use proto_model::engine::{EngineChain, EngineDigest, EngineExtras, EngineHasher};
+use proto_model::engine::{BlockHashExtras, EngineChainHasher, EngineDigest, EngineHasher};
 use proto_model::{EngineHash, ExtraKey, FIRST_MEDIA_TOKEN, Lora, event_extras};
 
 use crate::decode::BlockStored;
@@ -25,7 +25,7 @@ pub(super) enum HashVerdict {
 
 /// Recomputes one publisher's hashes.
 #[derive(Debug)]
-pub(super) struct HashCheck {
+pub(super) struct EngineHashVerifier {
     hasher: Arc<EngineHasher>,
     digests: DigestCache,
     all: CheckCounts,
@@ -54,7 +54,7 @@ impl CheckCounts {
     }
 }
 
-impl HashCheck {
+impl EngineHashVerifier {
     pub(super) fn new(hasher: Arc<EngineHasher>, digests: usize) -> Self {
         Self {
             hasher,
@@ -110,7 +110,7 @@ impl HashCheck {
             let own = event_extras(chunk.extras, lora.map(|lora| lora.name.as_str()));
             keys.clear();
             keys.extend(own.iter().map(ExtraKey::borrowed));
-            let extras = EngineExtras {
+            let extras = BlockHashExtras {
                 lora: lora_key,
                 keys: &keys,
                 lookahead: chunk.lookahead,
@@ -137,7 +137,7 @@ impl HashCheck {
         &mut self,
         hasher: &'a EngineHasher,
         parent: EngineHash,
-    ) -> Option<EngineChain<'a>> {
+    ) -> Option<EngineChainHasher<'a>> {
         let published = hasher.after_published(parent);
         published.or_else(|| hasher.after_digest(self.digests.get(parent)?))
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
+use proto_model::engine::{BlockHashExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{EngineHash, LocalHash, Publisher, TokenId};
 
 /// The most first blocks that are kept. A full table is cleared.
@@ -89,9 +89,9 @@ impl HashSettingsProbe {
         hash: EngineHash,
     ) -> Option<String> {
         let hashers = self.hashers.get_or_init(|| self.build());
-        let extras = EngineExtras {
+        let extras = BlockHashExtras {
             lookahead,
-            ..EngineExtras::default()
+            ..BlockHashExtras::default()
         };
         let fits = |hasher: &&EngineHasher| hasher.root().push(tokens, &extras) == hash;
         let rules = hashers.iter().find(fits)?.rules();

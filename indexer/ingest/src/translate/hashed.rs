@@ -59,7 +59,7 @@ pub(crate) enum HashedEvent {
     Stored(HashedStoreEvent),
     Removed {
         medium: Medium,
-        group: EventGroup,
+        group: EventCacheGroup,
         hashes: Vec<EngineHash>,
         events: u64,
     },
@@ -85,7 +85,7 @@ pub(crate) struct HashedStoreEvent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoreEventAttributes {
     pub(crate) medium: Medium,
-    pub(crate) group: EventGroup,
+    pub(crate) group: EventCacheGroup,
     pub(crate) block_size: u32,
     pub(crate) lora_name: Option<Box<str>>,
     pub(crate) lora_id: Option<i64>,
@@ -95,7 +95,7 @@ pub(crate) struct StoreEventAttributes {
 
 /// The KV-cache group of an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EventGroup {
+pub(crate) struct EventCacheGroup {
     /// 0 where the engine names none.
     pub(crate) number: u16,
     pub(crate) kind: Option<CacheSpecKind>,
@@ -133,7 +133,7 @@ impl StoredBlocks {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct PayloadSettings {
+pub(crate) struct PayloadDecodeSettings {
     pub(crate) limits: DecodeLimits,
     /// Whether to keep stores as they came, for the hash check. It changes with the models.
     pub(crate) keep_originals: Arc<AtomicBool>,
@@ -142,7 +142,7 @@ pub(crate) struct PayloadSettings {
 /// Reads the payloads of one connection.
 #[derive(Debug)]
 pub(crate) struct PayloadReader {
-    settings: PayloadSettings,
+    settings: PayloadDecodeSettings,
 }
 
 thread_local! {
@@ -151,7 +151,7 @@ thread_local! {
 }
 
 impl PayloadReader {
-    pub(crate) fn new(settings: PayloadSettings) -> Self {
+    pub(crate) fn new(settings: PayloadDecodeSettings) -> Self {
         Self { settings }
     }
 
@@ -162,7 +162,7 @@ impl PayloadReader {
         payload: &[u8],
     ) -> ReceivedMessage {
         let mut message = HashedMessage::default();
-        let PayloadSettings {
+        let PayloadDecodeSettings {
             limits,
             keep_originals,
         } = &self.settings;
@@ -211,7 +211,7 @@ impl HashedMessage {
     }
 
     fn removed(&mut self, event: &BlockRemoved, count: u64) {
-        let group = EventGroup::new(event.group_idx, event.spec_kind.as_ref(), None);
+        let group = EventCacheGroup::new(event.group_idx, event.spec_kind.as_ref(), None);
         if let Some(HashedEvent::Removed {
             medium,
             group: last_group,
@@ -335,7 +335,7 @@ pub(super) fn hash_blocks<'a>(
     })
 }
 
-impl EventGroup {
+impl EventCacheGroup {
     fn new(number: Option<u16>, kind: Option<&CacheSpecKind>, window: Option<u32>) -> Self {
         Self {
             number: number.unwrap_or(0),
@@ -350,7 +350,7 @@ impl StoreEventAttributes {
         let kind = event.spec_kind.as_ref();
         Self {
             medium: event.medium,
-            group: EventGroup::new(event.group_idx, kind, event.sliding_window),
+            group: EventCacheGroup::new(event.group_idx, kind, event.sliding_window),
             block_size: event.block_size,
             lora_name: event.lora_name.as_deref().map(Box::from),
             lora_id: event.lora_id,

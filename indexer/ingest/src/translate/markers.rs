@@ -6,8 +6,8 @@ use proto_model::{
 };
 
 use super::hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
-use super::placement::SparseEvent;
-use super::{TranslateContext, Translator};
+use super::placement::SparseBlockStoredEvent;
+use super::{SharedTranslatorResources, Translator};
 use crate::translate::pending::PendingMessage;
 
 impl Translator {
@@ -17,7 +17,7 @@ impl Translator {
         store: HashedStoreEvent,
         needs: GroupNeeds,
         pending: &mut PendingMessage,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let group = CacheGroup {
             number: store.kind.group.number,
@@ -86,7 +86,10 @@ impl Translator {
             return vec![run];
         }
 
-        let sparse = store.original.as_deref().and_then(SparseEvent::new);
+        let sparse = store
+            .original
+            .as_deref()
+            .and_then(SparseBlockStoredEvent::new);
         sparse.map_or_else(Vec::new, |event| event.runs(&run, pending))
     }
 }
@@ -124,17 +127,17 @@ pub(super) fn move_behind_blocks(events: &mut [HashedEvent]) {
                 medium: Medium::Gpu,
                 group,
                 ..
-            } => EventOrder::Gpu {
+            } => EventSortKey::Gpu {
                 has_markers: has_markers(group.number),
             },
-            _ => EventOrder::Offloaded,
+            _ => EventSortKey::Offloaded,
         });
     }
 }
 
 /// Offload tiers come last and keep their order, as vLLM sends them.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum EventOrder {
+enum EventSortKey {
     Gpu { has_markers: bool },
     Offloaded,
 }

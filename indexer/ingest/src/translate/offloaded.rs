@@ -45,7 +45,7 @@ pub(crate) struct OffloadedLimits {
 /// One publisher's blocks off the GPU.
 #[derive(Debug, Default)]
 pub(super) struct OffloadedBlocks {
-    tiers: Vec<Tier>,
+    tiers: Vec<OffloadTierBlocks>,
     /// Media for which the engine reports evictions. Nothing expires there.
     reports_evictions: MediumSet,
     /// The sequence and time of the newest message.
@@ -53,7 +53,7 @@ pub(super) struct OffloadedBlocks {
 }
 
 #[derive(Debug)]
-struct Tier {
+struct OffloadTierBlocks {
     medium: Medium,
     group: u16,
     blocks: HashMap<EngineHash, TrackedBlock>,
@@ -142,7 +142,9 @@ impl OffloadedBlocks {
                     let hashes = blocks.iter().map(|block| block.hash);
                     self.stored(*medium, *group, hashes, now, limits);
 
-                    let is_same = |tier: &&mut Tier| tier.medium == *medium && tier.group == *group;
+                    let is_same = |tier: &&mut OffloadTierBlocks| {
+                        tier.medium == *medium && tier.group == *group
+                    };
                     if let Some(tier) = self.tiers.iter_mut().find(is_same) {
                         tier.link(*parent, blocks, now);
                     }
@@ -154,7 +156,9 @@ impl OffloadedBlocks {
                     ..
                 } => self.stored(*medium, *group, hashes.iter().copied(), now, limits),
                 Change::Cleared { medium } => {
-                    let is_kept = |tier: &Tier| medium.is_some_and(|medium| medium != tier.medium);
+                    let is_kept = |tier: &OffloadTierBlocks| {
+                        medium.is_some_and(|medium| medium != tier.medium)
+                    };
                     self.tiers.retain(is_kept);
                 }
                 Change::StoredInGroup(_)
@@ -193,9 +197,10 @@ impl OffloadedBlocks {
             return;
         }
 
-        let is_same = |tier: &Tier| tier.medium == medium && tier.group == group;
+        let is_same = |tier: &OffloadTierBlocks| tier.medium == medium && tier.group == group;
         let index = self.tiers.iter().position(is_same).unwrap_or_else(|| {
-            self.tiers.push(Tier::new(medium, group, limits));
+            self.tiers
+                .push(OffloadTierBlocks::new(medium, group, limits));
             self.tiers.len() - 1
         });
         for hash in hashes {
@@ -204,7 +209,7 @@ impl OffloadedBlocks {
     }
 }
 
-impl Tier {
+impl OffloadTierBlocks {
     fn new(medium: Medium, group: u16, limits: &OffloadedLimits) -> Self {
         Self {
             medium,

@@ -26,7 +26,7 @@ const SEARCHED_CHANGES: usize = 4096;
 /// The most skipped blocks before a run. No block of full attention is that much larger than a group's.
 const SKIPPED_MAX: usize = 1024;
 
-pub(super) struct SparseEvent<'a> {
+pub(super) struct SparseBlockStoredEvent<'a> {
     event: &'a BlockStored,
     size: usize,
     /// The blocks of the range, kept or not.
@@ -48,7 +48,7 @@ struct AdjacentKeptBlocks {
     start: usize,
 }
 
-impl<'a> SparseEvent<'a> {
+impl<'a> SparseBlockStoredEvent<'a> {
     /// `None` if the hashes cannot be those of some of the range's blocks.
     pub(super) fn new(event: &'a BlockStored) -> Option<Self> {
         let size = event.block_size as usize;

@@ -5,9 +5,9 @@ use proto_model::{
     EngineHash, FIRST_MEDIA_TOKEN, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash,
 };
 
-use super::hash_check::{HashCheck, HashVerdict};
+use super::hash_check::{EngineHashVerifier, HashVerdict};
 use super::hash_settings::HashComparison;
-use super::{TranslateContext, Translator};
+use super::{SharedTranslatorResources, Translator};
 use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
 use crate::findings::{FindingKind, FindingText};
 
@@ -15,7 +15,7 @@ impl Translator {
     pub(super) fn report_unreadable(
         &mut self,
         problem: &dyn std::error::Error,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         self.unreadable += 1;
         self.report(FindingKind::Unreadable, context, || FindingText {
@@ -27,7 +27,7 @@ impl Translator {
         });
     }
 
-    pub(super) fn report_too_old(&self, context: &TranslateContext) {
+    pub(super) fn report_too_old(&self, context: &SharedTranslatorResources) {
         self.report(FindingKind::EngineTooOld, context, || FindingText {
             seen: "blocks named by their own tokens alone, as by SGLang 0.5.5 and older".to_owned(),
             expected: "hashes that cover the whole prefix".to_owned(),
@@ -38,7 +38,7 @@ impl Translator {
     }
 
     /// `was_short` says that offloaded blocks expired early before this message.
-    pub(super) fn report_early_expiry(&self, was_short: bool, context: &TranslateContext) {
+    pub(super) fn report_early_expiry(&self, was_short: bool, context: &SharedTranslatorResources) {
         let kind = FindingKind::ExpiredEarly;
         match self.offloaded.exceeded_share() {
             Some((medium, share)) => self.report(kind, context, || FindingText {
@@ -54,7 +54,7 @@ impl Translator {
     }
 
     /// Compares the block size with the configured one.
-    pub(super) fn compare_block_size(&self, seen: u32, context: &TranslateContext) {
+    pub(super) fn compare_block_size(&self, seen: u32, context: &SharedTranslatorResources) {
         let Some(expected) = self.model.block_size.filter(|expected| *expected != seen) else {
             return;
         };
@@ -72,7 +72,7 @@ impl Translator {
         &mut self,
         event: &BlockStored,
         blocks: &mut [StoredBlock],
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let Some(check) = &mut self.check else {
             return;
@@ -100,7 +100,10 @@ impl Translator {
                     // hash tells this block from one without them.
                     metrics.add("hidden", 1);
                     block.local = opaque_local_hash(chunk.hash);
-                    if self.check.as_ref().is_some_and(HashCheck::never_matched)
+                    if self
+                        .check
+                        .as_ref()
+                        .is_some_and(EngineHashVerifier::never_matched)
                         || self.has_other_settings(event, chunk, context)
                     {
                         self.report_mismatch(event, chunk, expected, context);
@@ -119,7 +122,7 @@ impl Translator {
         &mut self,
         hash: EngineHash,
         first_tokens: &[u32],
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         if !self.model.has_sglang_keys()
             || self.hashes_verified
@@ -139,7 +142,7 @@ impl Translator {
 
     /// One matching first block proves the settings. A later mismatch concerns only some prompts,
     /// such as those of one adapter, and must not cost the whole engine its trust.
-    fn note_verified_hashes(&mut self, context: &TranslateContext) {
+    fn note_verified_hashes(&mut self, context: &SharedTranslatorResources) {
         if !self.hashes_verified {
             self.hashes_verified = true;
             context
@@ -148,7 +151,7 @@ impl Translator {
         }
     }
 
-    fn report_other_hashes(&self, context: &TranslateContext) {
+    fn report_other_hashes(&self, context: &SharedTranslatorResources) {
         if self.hashes_verified || self.model.profile != Profile::Engine {
             return;
         }
@@ -169,7 +172,7 @@ impl Translator {
         &self,
         event: &BlockStored,
         chunk: BlockWithTokens<'_>,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) -> bool {
         let is_first =
             event.parent_block_hash.is_none() && event.block_hashes.first() == Some(&chunk.hash);
@@ -192,7 +195,7 @@ impl Translator {
         event: &BlockStored,
         chunk: BlockWithTokens<'_>,
         expected: EngineHash,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         if event.lora_name.is_none() && event.lora_id.is_none() {
             self.report_other_hashes(context);
@@ -237,7 +240,7 @@ impl Translator {
 
     /// If the engine hashes another number of tokens after each block than the rules say, profile
     /// `engine` would find none of its blocks.
-    fn compare_lookahead(&self, seen: u32, context: &TranslateContext) {
+    fn compare_lookahead(&self, seen: u32, context: &SharedTranslatorResources) {
         let Some(hasher) = &self.model.hasher else {
             return;
         };
@@ -260,7 +263,7 @@ impl Translator {
         space: &KeySpace,
         StoredBlock { hash, local }: StoredBlock,
         tokens: &[u32],
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
     ) {
         let scope = space.scope().0;
         let mut first_blocks = context.first_blocks.lock();
@@ -307,7 +310,7 @@ impl Translator {
     pub(super) fn report(
         &self,
         kind: FindingKind,
-        context: &TranslateContext,
+        context: &SharedTranslatorResources,
         describe: impl FnOnce() -> FindingText,
     ) {
         context.findings.add(kind, &self.subject, describe);

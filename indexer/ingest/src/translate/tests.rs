@@ -15,15 +15,15 @@ mod offloaded;
 mod placement;
 mod tiers;
 
-fn context() -> TranslateContext {
+fn context() -> SharedTranslatorResources {
     context_with(HashSettingsProbe::default())
 }
 
-fn context_with(probe: HashSettingsProbe) -> TranslateContext {
+fn context_with(probe: HashSettingsProbe) -> SharedTranslatorResources {
     let metrics = IngestMetrics::register(&mut Registry::default());
     let findings = Findings::new(10, metrics.findings.clone());
     let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
-    TranslateContext::new(findings, metrics, probe, offloaded)
+    SharedTranslatorResources::new(findings, metrics, probe, offloaded)
 }
 
 fn translator(address: &str, config: ModelSettings) -> Translator {
@@ -58,7 +58,7 @@ fn stored(hashes: &[u64], tokens: u32) -> BlockStored {
 /// Translates a message with these events.
 fn run(
     translator: &mut Translator,
-    context: &TranslateContext,
+    context: &SharedTranslatorResources,
     sequence: u64,
     events: &[DecodedItem<'_>],
 ) -> PendingMessage {
@@ -77,14 +77,14 @@ fn run(
 
 fn one(
     translator: &mut Translator,
-    context: &TranslateContext,
+    context: &SharedTranslatorResources,
     event: BlockStored,
 ) -> PendingMessage {
     run(translator, context, 3, &[DecodedItem::Stored(&event)])
 }
 
 /// One that has seen an engine's first message.
-fn translator_from_start(context: &TranslateContext) -> Translator {
+fn translator_from_start(context: &SharedTranslatorResources) -> Translator {
     let mut translator = translator("e", ModelSettings::new("m"));
     run(&mut translator, context, 0, &[]);
     translator

@@ -17,7 +17,9 @@ use super::handshake::{
 use super::heartbeat::{
     ConnectingSide, Heartbeat, HeartbeatAction, MessageOrHeartbeat, PING, PONG,
 };
-use super::{Decoder, Frames, Item, MessageLimits, Reservation, SharedMemoryBudget, ZmtpError};
+use super::{
+    Decoder, Frames, Item, MemoryReservation, MessageLimits, SharedMemoryBudget, ZmtpError,
+};
 use crate::network::Socket;
 
 /// Bytes of one read; large enough that a burst costs few calls.
@@ -39,7 +41,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
     buffer: BytesMut,
     budget: SharedMemoryBudget,
     /// The reservation of the unfinished message, if it is large.
-    reservation: Option<Reservation>,
+    reservation: Option<MemoryReservation>,
     /// The deadline of the unfinished message.
     deadline: Option<Instant>,
     heartbeat: Heartbeat,
@@ -49,7 +51,7 @@ pub(crate) struct ZmtpConnection<S = Socket> {
 pub(crate) struct ReceivedFrames {
     pub(crate) frames: Frames,
     /// Held until the message is counted elsewhere; small ones have none.
-    pub(crate) reservation: Option<Reservation>,
+    pub(crate) reservation: Option<MemoryReservation>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {

@@ -1,7 +1,7 @@
 //! Decoded batches as lists of events.
 
 use indexer_ingest::decode::{
-    self, BatchError, BatchSummary, BlockRemoved, BlockStored, DecodeLimits, DecodedItem,
+    self, BatchError, BlockRemoved, BlockStored, DecodeLimits, DecodedBatchMetadata, DecodedItem,
     EventError, ScratchBuffers,
 };
 use proto_model::{Medium, Timestamp};
@@ -54,7 +54,7 @@ pub(crate) fn decode_with(
         })),
         DecodedItem::Cleared { medium } => events.push(EngineEvent::AllBlocksCleared { medium }),
     })?;
-    let BatchSummary {
+    let DecodedBatchMetadata {
         timestamp,
         data_parallel_rank,
         errors,

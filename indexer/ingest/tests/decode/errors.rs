@@ -1,6 +1,6 @@
 //! Each way in which a payload, an event or a field can be wrong, by name.
 
-use indexer_ingest::decode::{BatchError, DecodeLimits, EventProblem, FieldError, payload_time};
+use indexer_ingest::decode::{BatchError, DecodeLimits, EventErrorKind, FieldError, payload_time};
 
 use crate::collect::{Decoded, EngineEvent, decode_batch};
 use crate::fabric::{Value, payload, stored_array, stored_with};
@@ -164,7 +164,7 @@ fn sandwich(wrong: Value) -> Decoded {
     .unwrap()
 }
 
-fn problem(wrong: Value) -> EventProblem {
+fn problem(wrong: Value) -> EventErrorKind {
     let decoded = sandwich(wrong);
     let cleared = EngineEvent::AllBlocksCleared { medium: None };
     assert_eq!(decoded.batch.events, [cleared.clone(), cleared]);
@@ -176,21 +176,21 @@ fn problem(wrong: Value) -> EventProblem {
 #[test]
 fn malformed_events_give_specific_errors() {
     for (event, expected) in [
-        (Value::Nil, EventProblem::NotAnEvent { found: "nil" }),
+        (Value::Nil, EventErrorKind::NotAnEvent { found: "nil" }),
         (
             Value::text("BlockStored"),
-            EventProblem::NotAnEvent { found: "text" },
+            EventErrorKind::NotAnEvent { found: "text" },
         ),
-        (Value::Array(vec![]), EventProblem::NoTag),
-        (Value::Array(vec![Value::Nil]), EventProblem::NoTag),
-        (Value::Map(vec![]), EventProblem::NoTag),
+        (Value::Array(vec![]), EventErrorKind::NoTag),
+        (Value::Array(vec![Value::Nil]), EventErrorKind::NoTag),
+        (Value::Map(vec![]), EventErrorKind::NoTag),
         (
             Value::map(vec![("medium", Value::text("GPU"))]),
-            EventProblem::NoTag,
+            EventErrorKind::NoTag,
         ),
         (
             Value::Array(vec![Value::text("BlockInactive"), Value::Map(vec![])]),
-            EventProblem::UnknownTag {
+            EventErrorKind::UnknownTag {
                 tag: "BlockInactive".into(),
             },
         ),
@@ -199,13 +199,13 @@ fn malformed_events_give_specific_errors() {
                 ("type", Value::text("BlockInactive")),
                 ("block_hashes", Value::Nil),
             ]),
-            EventProblem::UnknownTag {
+            EventErrorKind::UnknownTag {
                 tag: "BlockInactive".into(),
             },
         ),
         (
             Value::Array(vec![Value::Unsigned(1)]),
-            EventProblem::Field(wrong_type("type", "text", "integer")),
+            EventErrorKind::Field(wrong_type("type", "text", "integer")),
         ),
     ] {
         assert_eq!(problem(event), expected);
@@ -269,7 +269,7 @@ fn field_of_wrong_type_is_named_in_the_error() {
         let wrong = wrong_type(field, expected, found);
         assert_eq!(
             problem(stored_with(field, value)),
-            EventProblem::Field(wrong)
+            EventErrorKind::Field(wrong)
         );
     }
 }
@@ -308,7 +308,7 @@ fn number_out_of_range_is_reported_with_its_limit() {
 
         assert_eq!(
             problem(stored_with(field, value)),
-            EventProblem::Field(wrong)
+            EventErrorKind::Field(wrong)
         );
     }
 }
@@ -328,7 +328,7 @@ fn missing_field_is_named_in_the_error() {
 
 #[test]
 fn unknown_medium_is_named_in_the_error() {
-    let EventProblem::Field(FieldError::Medium(unknown)) =
+    let EventErrorKind::Field(FieldError::Medium(unknown)) =
         problem(stored_with("medium", Value::text("TAPE")))
     else {
         panic!("no medium error");

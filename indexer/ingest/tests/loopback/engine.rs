@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Stdio;
 
-use proto_model::{ContentChain, LocalHash};
+use proto_model::{ContentChainHasher, LocalHash};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -102,7 +102,7 @@ impl Engine {
         let first = self.next_hash;
         self.next_hash += 2;
         let tokens: Vec<u32> = (0..8).map(|index| (first as u32) * 16 + index).collect();
-        let mut chain = ContentChain::root();
+        let mut chain = ContentChainHasher::root();
         for (index, block) in tokens.chunks(4).enumerate() {
             let key = chain.push(LocalHash::of(block, &[]));
             self.held.insert(first + index as u64, key);

@@ -2,11 +2,11 @@
 //! states. Their entries are *markers*, whose keys `proto/model/src/keys/inner.rs` describes.
 
 use proto_model::{
-    BlockKey, ContentChain, EngineHash, GroupBlocksStored, GroupNeeds, KeySpace, Medium, Placement,
-    Trust, inner_marker_key, marker_hash,
+    BlockKey, ContentChainHasher, EngineHash, GroupBlocksStored, GroupNeeds, KeySpace, Medium,
+    Placement, Trust, inner_marker_key, marker_hash,
 };
 
-use crate::changes::{ChangeApplier, RemovalTarget};
+use crate::changes::{ChangeApplier, RemovalLocationAndCause};
 use crate::groups::MARKERS;
 use crate::learning_state::BlockEvidence;
 use crate::stored::{BlockDestination, DerivedKey};
@@ -15,7 +15,7 @@ const GPU: Medium = Medium::Gpu;
 
 /// Where a store's markers go.
 #[derive(Clone, Copy)]
-struct MarkerTargets {
+struct MarkerBlockDestinations {
     /// For the blocks that end with one of the index's blocks.
     whole: BlockDestination,
     inner: BlockDestination,
@@ -80,7 +80,7 @@ impl ChangeApplier<'_, '_> {
             space: self.state.space_index(&of_group)?,
             ..whole
         };
-        let targets = MarkerTargets { whole, inner };
+        let targets = MarkerBlockDestinations { whole, inner };
         if anchor == 0 && !layout.has(GroupNeeds::Tail) {
             self.check_window(store, inner, &layout);
         }
@@ -99,7 +99,7 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds blocks that follow each other.
-    fn add_chain(&mut self, store: &GroupBlocksStored, targets: MarkerTargets) {
+    fn add_chain(&mut self, store: &GroupBlocksStored, targets: MarkerBlockDestinations) {
         let target = targets.inner;
         let scope = self.space_at(target).scope;
         let mut parent = store.parent;
@@ -125,7 +125,12 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds blocks that lie anywhere within `span` blocks.
-    fn add_scattered(&mut self, store: &GroupBlocksStored, span: u32, targets: MarkerTargets) {
+    fn add_scattered(
+        &mut self,
+        store: &GroupBlocksStored,
+        span: u32,
+        targets: MarkerBlockDestinations,
+    ) {
         let hashes = store.blocks.iter().map(|block| block.hash);
         let unplaced: Vec<_> = hashes
             .filter(|hash| !self.add_by_hash(*hash, targets))
@@ -134,7 +139,7 @@ impl ChangeApplier<'_, '_> {
     }
 
     /// Adds the marker if its hash suffices for that.
-    fn add_by_hash(&mut self, hash: EngineHash, targets: MarkerTargets) -> bool {
+    fn add_by_hash(&mut self, hash: EngineHash, targets: MarkerBlockDestinations) -> bool {
         let marker = marker_hash(targets.whole.group, hash);
         let is_known = self.state.table.find(marker.0).is_some() || self.is_block(hash);
         if is_known {
@@ -156,21 +161,25 @@ impl ChangeApplier<'_, '_> {
         &self,
         parent: Option<EngineHash>,
         target: BlockDestination,
-    ) -> Option<ContentChain> {
+    ) -> Option<ContentChainHasher> {
         let Some(parent) = parent else {
-            return Some(ContentChain::root());
+            return Some(ContentChainHasher::root());
         };
 
         let table = &self.state.table;
         if let Some(id) = table.find(parent.0) {
             let scope = self.state.space_of(id).scope;
-            return Some(ContentChain::after(scope.chain(BlockKey(table.key(id)))));
+            return Some(ContentChainHasher::after(
+                scope.chain(BlockKey(table.key(id))),
+            ));
         }
 
         let marker = table.find(marker_hash(target.group, parent).0);
         let id = marker.filter(|id| table.space(*id) == target.space)?;
         let key = inner_marker_key(target.group, BlockKey(table.key(id)));
-        Some(ContentChain::after(self.space_at(target).scope.chain(key)))
+        Some(ContentChainHasher::after(
+            self.space_at(target).scope.chain(key),
+        ))
     }
 
     /// A marker that is held keeps its key, which may be that of another block size.
@@ -220,9 +229,9 @@ impl ChangeApplier<'_, '_> {
     pub(crate) fn remove_tail_or_unplaced(
         &mut self,
         hash: EngineHash,
-        removal: RemovalTarget,
+        removal: RemovalLocationAndCause,
     ) -> bool {
-        let RemovalTarget { medium, group, .. } = removal;
+        let RemovalLocationAndCause { medium, group, .. } = removal;
         if !self.state.sizes.is_hybrid {
             return false;
         }

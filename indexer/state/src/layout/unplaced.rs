@@ -9,7 +9,7 @@
 //! Otherwise it needs the marker that its question is about.
 
 use proto_model::{
-    AT_BLOCK_END, BlockKey, ContentChain, EngineHash, LocalHash, Medium, StoredBlock, Trust,
+    AT_BLOCK_END, BlockKey, ContentChainHasher, EngineHash, LocalHash, Medium, StoredBlock, Trust,
     marker_hash,
 };
 
@@ -167,7 +167,7 @@ impl ChangeApplier<'_, '_> {
                 let Some(local) = copy.local.filter(|_| copy.space == target.space) else {
                     continue;
                 };
-                let own_key = scope.key(ContentChain::after(scope.chain(key)).push(local));
+                let own_key = scope.key(ContentChainHasher::after(scope.chain(key)).push(local));
 
                 self.state.unplaced.remove(id);
                 self.add_inner_marker(copy.hash, own_key, from_event);

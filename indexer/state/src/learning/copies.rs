@@ -11,10 +11,10 @@
 
 use proto_model::{EngineHash, Medium, marker_hash};
 
-use crate::changes::RemovalTarget;
+use crate::changes::RemovalLocationAndCause;
 use crate::groups::MARKERS;
 use crate::learning_state::{BlockEvidence, RevalidationKind};
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::table::{SlotId, UncertaintyFlags};
 
 impl PublisherState {
@@ -88,8 +88,8 @@ impl PublisherState {
         &mut self,
         id: SlotId,
         column: usize,
-        removal: RemovalTarget,
-        context: &mut ApplyContext<'_>,
+        removal: RemovalLocationAndCause,
+        context: &mut BorrowedIndexFields<'_>,
     ) {
         let medium = removal.medium;
         let hash = EngineHash(self.table.hash(id));
@@ -118,7 +118,7 @@ impl PublisherState {
     }
 
     /// Drops all that answers may have added.
-    pub(super) fn drop_uncounted_blocks(&mut self, context: &mut ApplyContext<'_>) {
+    pub(super) fn drop_uncounted_blocks(&mut self, context: &mut BorrowedIndexFields<'_>) {
         let uncounted: Vec<_> = self
             .table
             .uncertain_blocks(Medium::Gpu, UncertaintyFlags::UNCOUNTED)
@@ -133,13 +133,13 @@ impl PublisherState {
 
     /// The GPU has evicted the last counted copy of a block or a marker, and may have another.
     #[cold]
-    fn ask_again(&mut self, evicted: EngineHash, context: &mut ApplyContext<'_>) {
+    fn ask_again(&mut self, evicted: EngineHash, context: &mut BorrowedIndexFields<'_>) {
         self.drop_uncounted_markers(evicted, context);
         self.require_revalidation(Medium::Gpu, RevalidationKind::Mending, context);
     }
 
     /// No event would remove a marker that an answer has added by mistake.
-    fn drop_uncounted_markers(&mut self, block: EngineHash, context: &mut ApplyContext<'_>) {
+    fn drop_uncounted_markers(&mut self, block: EngineHash, context: &mut BorrowedIndexFields<'_>) {
         let medium = Medium::Gpu;
         let groups = self.spaces.iter().filter_map(|known| known.space.group());
         let markers: Vec<_> = groups

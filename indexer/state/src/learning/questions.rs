@@ -15,7 +15,7 @@ use proto_model::{
 use crate::changes::ChangeApplier;
 use crate::learning_state::{OpenQuestion, QuestionKind};
 use crate::parked::ParkedBlockCopies;
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::stored::BlockDestination;
 
 impl ChangeApplier<'_, '_> {
@@ -396,7 +396,7 @@ impl PublisherState {
     }
 
     /// Tells readers the questions again, after their key spaces have changed.
-    pub(crate) fn repeat_questions(&self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn repeat_questions(&self, context: &mut BorrowedIndexFields<'_>) {
         for open in self.learning.questions.by_proof_block.values() {
             context
                 .deltas
@@ -408,7 +408,7 @@ impl PublisherState {
     }
 
     /// The unplaced copies go with their questions.
-    pub(crate) fn close_all_questions(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn close_all_questions(&mut self, context: &mut BorrowedIndexFields<'_>) {
         while let Some((proof_block, _)) = self.learning.questions.by_proof_block.first_key_value()
         {
             self.close_question(*proof_block, context);
@@ -420,7 +420,7 @@ impl PublisherState {
     fn close_question(
         &mut self,
         proof_block: EngineHash,
-        context: &mut ApplyContext<'_>,
+        context: &mut BorrowedIndexFields<'_>,
     ) -> Option<OpenQuestion> {
         let questions = &mut self.learning.questions;
         let open = questions.by_proof_block.remove(&proof_block)?;

@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
-use crate::learning_state::{LearningState, QuestionKind, Revalidation, RevalidationKind};
+use crate::learning_state::{MissedEventRecovery, QuestionKind, Revalidation, RevalidationKind};
 use crate::limits::StateLimits;
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::table::UncertaintyFlags;
 
-impl LearningState {
+impl MissedEventRecovery {
     fn take_finished_revalidation(&mut self) -> Option<Revalidation> {
         let index = self.revalidations.iter().position(|revalidation| {
             revalidation.has_wrapped
@@ -66,7 +66,7 @@ impl LearningState {
 impl PublisherState {
     /// Begins and ends the revalidations that are due after a message or a command.
     #[inline]
-    pub(crate) fn advance_revalidations(&mut self, context: &mut ApplyContext<'_>) {
+    pub(crate) fn advance_revalidations(&mut self, context: &mut BorrowedIndexFields<'_>) {
         if let Some(trust) = self.learning.loss.take()
             && context.limits.supports_learning()
         {
@@ -78,7 +78,7 @@ impl PublisherState {
         }
     }
 
-    fn recover_from(&mut self, trust: Trust, context: &mut ApplyContext<'_>) {
+    fn recover_from(&mut self, trust: Trust, context: &mut BorrowedIndexFields<'_>) {
         match trust {
             Trust::Exact => {}
             Trust::Partial => {
@@ -99,7 +99,7 @@ impl PublisherState {
         &mut self,
         medium: Medium,
         kind: RevalidationKind,
-        context: &mut ApplyContext<'_>,
+        context: &mut BorrowedIndexFields<'_>,
     ) {
         match self.learning.revalidation_mut(medium) {
             Some(revalidation) if revalidation.kind >= kind => {
@@ -113,7 +113,7 @@ impl PublisherState {
     }
 
     /// Begins a revalidation on the GPU, unless one is running.
-    pub(super) fn ensure_revalidation(&mut self, context: &mut ApplyContext<'_>) {
+    pub(super) fn ensure_revalidation(&mut self, context: &mut BorrowedIndexFields<'_>) {
         if self.learning.revalidation(Medium::Gpu).is_none() {
             self.begin_revalidation(Medium::Gpu, RevalidationKind::Mending, context);
         }
@@ -123,7 +123,7 @@ impl PublisherState {
         &mut self,
         medium: Medium,
         kind: RevalidationKind,
-        context: &mut ApplyContext<'_>,
+        context: &mut BorrowedIndexFields<'_>,
     ) {
         let (added, removed) = if kind == RevalidationKind::Sweeping {
             (
@@ -224,7 +224,11 @@ impl PublisherState {
     }
 
     /// The medium is known to be empty, so nothing there is missing or unconfirmed.
-    pub(crate) fn cancel_revalidation(&mut self, medium: Medium, context: &mut ApplyContext<'_>) {
+    pub(crate) fn cancel_revalidation(
+        &mut self,
+        medium: Medium,
+        context: &mut BorrowedIndexFields<'_>,
+    ) {
         if medium == Medium::Gpu {
             self.close_all_questions(context);
         }
@@ -240,7 +244,11 @@ impl PublisherState {
         }
     }
 
-    fn end_revalidation(&mut self, revalidation: &Revalidation, context: &mut ApplyContext<'_>) {
+    fn end_revalidation(
+        &mut self,
+        revalidation: &Revalidation,
+        context: &mut BorrowedIndexFields<'_>,
+    ) {
         let medium = revalidation.medium;
         if revalidation.sweeps() {
             self.sweep(revalidation, context);

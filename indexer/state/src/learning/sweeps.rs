@@ -8,7 +8,7 @@
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
 use crate::learning_state::{Revalidation, RevalidationKind};
-use crate::publisher::{ApplyContext, PublisherState};
+use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::table::UncertaintyFlags;
 
 impl PublisherState {
@@ -17,7 +17,7 @@ impl PublisherState {
         &mut self,
         medium: Medium,
         above: u64,
-        context: &mut ApplyContext<'_>,
+        context: &mut BorrowedIndexFields<'_>,
     ) {
         if self.table.members(medium) > above && !self.learning.sweeps(medium) {
             self.trust = self.trust.min(Trust::Suspect);
@@ -26,7 +26,7 @@ impl PublisherState {
     }
 
     /// What a loss does under [`Rules::FOURTH`](proto_model::Rules::FOURTH).
-    pub(super) fn sweep_all_media(&mut self, context: &mut ApplyContext<'_>) {
+    pub(super) fn sweep_all_media(&mut self, context: &mut BorrowedIndexFields<'_>) {
         // A tier with nothing but orphans may never evict, and its revalidation would keep the
         // trust low.
         let is_unlisted = |medium| medium != Medium::Gpu && !self.table.has_copies_on(medium);
@@ -69,7 +69,11 @@ impl PublisherState {
         }
     }
 
-    pub(super) fn sweep(&mut self, revalidation: &Revalidation, context: &mut ApplyContext<'_>) {
+    pub(super) fn sweep(
+        &mut self,
+        revalidation: &Revalidation,
+        context: &mut BorrowedIndexFields<'_>,
+    ) {
         let medium = revalidation.medium;
         *context.parked_total -= self
             .parked

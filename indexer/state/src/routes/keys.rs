@@ -15,7 +15,7 @@ use std::collections::btree_map::Entry;
 use proto_model::BlockKey;
 use smallvec::SmallVec;
 
-use crate::slot_index::{Probe, SparseIndex};
+use crate::slot_index::{ProbeStart, SparseIndex};
 use crate::table::PREFETCHED_BLOCKS;
 
 /// The null slot number.
@@ -87,7 +87,7 @@ impl RouteKeyLru {
 
     /// Appends to `known` those of the keys that are here.
     pub(crate) fn select_known(&self, keys: &[BlockKey], known: &mut Vec<u64>) {
-        let mut probes = [Probe::default(); PREFETCHED_BLOCKS];
+        let mut probes = [ProbeStart::default(); PREFETCHED_BLOCKS];
         for keys in keys.chunks(PREFETCHED_BLOCKS) {
             for (probe, key) in probes.iter_mut().zip(keys) {
                 *probe = self.by_key.prefetch(key.0);

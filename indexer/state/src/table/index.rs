@@ -34,12 +34,12 @@ use crate::slot_index::{DenseIndex, SparseIndex, mix};
 pub(crate) struct TableIndex {
     pub(super) by_hash: DenseIndex,
     pub(super) by_key: SparseIndex,
-    pub(super) shared: HashMap<u64, SharedKey, Mixing>,
+    pub(super) shared: HashMap<u64, SharedKeyRefCounts, Mixing>,
 }
 
 /// How many hashes have a key, and how many of them are members on each medium.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct SharedKey {
+pub(super) struct SharedKeyRefCounts {
     pub(super) hashes: u32,
     pub(super) members: [u32; Medium::ALL.len()],
 }

@@ -3,7 +3,9 @@
 use proto_model::Medium;
 
 use super::BlockTable;
-use super::run::{Block, RUN_BLOCKS, TableRun, first_positions, has, positions, without_holes};
+use super::run::{
+    Block, BlockRunWithMasks, RUN_BLOCKS, first_positions, has, positions, without_holes,
+};
 use super::run_list::{SlotId, slot_id};
 
 /// The blocks of one run. Bit `n` of a mask belongs to block `n`.
@@ -27,7 +29,7 @@ pub(crate) struct BlocksWithCopyCount {
 }
 
 impl PackedRun {
-    fn of(run: &TableRun, columns: usize) -> Self {
+    fn of(run: &BlockRunWithMasks, columns: usize) -> Self {
         let blocks = positions(run.live).map(|position| run.block(position));
 
         let mut copies = Vec::new();
@@ -76,7 +78,12 @@ impl BlocksWithCopyCount {
 }
 
 /// Adds one entry for each count that blocks of the run have in this column on this medium.
-fn add_copies(run: &TableRun, column: usize, medium: Medium, all: &mut Vec<BlocksWithCopyCount>) {
+fn add_copies(
+    run: &BlockRunWithMasks,
+    column: usize,
+    medium: Medium,
+    all: &mut Vec<BlocksWithCopyCount>,
+) {
     let start = all.len();
     let mut add = |count: u16, blocks: u64| {
         let blocks = without_holes(blocks, run.live);

@@ -25,7 +25,7 @@ pub(crate) struct Block {
 /// A clone shares the blocks. A removal only clears bits, so only an append copies shared blocks.
 #[derive(Debug, Clone, Default)]
 #[repr(C)] // `prefetch` relies on the order of the fields.
-pub(super) struct TableRun {
+pub(super) struct BlockRunWithMasks {
     /// As long as the run's capacity.
     blocks: Arc<[Block]>,
     /// The positions that hold a block.
@@ -67,7 +67,7 @@ struct BlockCopyCounts {
     counts: [u16; RUN_BLOCKS],
 }
 
-impl TableRun {
+impl BlockRunWithMasks {
     /// The position after the last live block.
     #[inline]
     pub(super) fn end(&self) -> usize {

@@ -11,7 +11,7 @@
 use std::ops::{Index, IndexMut, Range};
 use std::sync::Arc;
 
-use super::run::{Block, RUN_BLOCKS, TableRun, positions};
+use super::run::{Block, BlockRunWithMasks, RUN_BLOCKS, positions};
 
 /// A stretch of fewer blocks is short.
 pub(super) const SHORT_STRETCH: usize = 8;
@@ -26,7 +26,7 @@ const POSITION_BITS: u32 = 6;
 
 const PAGE_RUNS: usize = 16;
 
-type Page = [TableRun; PAGE_RUNS];
+type Page = [BlockRunWithMasks; PAGE_RUNS];
 
 /// Names a block by its run and its position there. Valid until the block is released, or its run
 /// is packed.
@@ -69,7 +69,7 @@ impl RunList {
     }
 
     /// Every run, the free ones included.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (RunNumber, &TableRun)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (RunNumber, &BlockRunWithMasks)> {
         let runs = self.pages.iter().flat_map(|page| page.iter());
         self.numbers().zip(runs)
     }
@@ -97,7 +97,10 @@ impl RunList {
     }
 
     /// The blocks that `select` picks from each run, in the order in which they lie.
-    pub(super) fn ids(&self, select: impl Fn(&TableRun) -> u64) -> impl Iterator<Item = SlotId> {
+    pub(super) fn ids(
+        &self,
+        select: impl Fn(&BlockRunWithMasks) -> u64,
+    ) -> impl Iterator<Item = SlotId> {
         self.iter().flat_map(move |(number, run)| {
             positions(select(run)).map(move |position| slot_id(number, position))
         })
@@ -160,7 +163,7 @@ impl RunList {
     }
 
     /// Frees the run's number and returns its content.
-    pub(super) fn free(&mut self, number: RunNumber) -> TableRun {
+    pub(super) fn free(&mut self, number: RunNumber) -> BlockRunWithMasks {
         if self.is_open_mixed_run(number) {
             let space = usize::from(self[number].space);
             self.mixed[space] = None;
@@ -186,10 +189,10 @@ impl RunList {
 }
 
 impl Index<RunNumber> for RunList {
-    type Output = TableRun;
+    type Output = BlockRunWithMasks;
 
     #[inline]
-    fn index(&self, number: RunNumber) -> &TableRun {
+    fn index(&self, number: RunNumber) -> &BlockRunWithMasks {
         let number = number as usize;
         &self.pages[number / PAGE_RUNS][number % PAGE_RUNS]
     }
@@ -197,7 +200,7 @@ impl Index<RunNumber> for RunList {
 
 impl IndexMut<RunNumber> for RunList {
     #[inline]
-    fn index_mut(&mut self, number: RunNumber) -> &mut TableRun {
+    fn index_mut(&mut self, number: RunNumber) -> &mut BlockRunWithMasks {
         let number = number as usize;
         &mut Arc::make_mut(&mut self.pages[number / PAGE_RUNS])[number % PAGE_RUNS]
     }

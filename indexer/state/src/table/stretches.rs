@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::run::{Block, RUN_BLOCKS, has};
 use super::run_list::{RunNumber, SlotId, position_of, run_of, slot_id};
 use super::{BlockTable, UncertaintyFlags};
-use crate::slot_index::Probe;
+use crate::slot_index::ProbeStart;
 
 /// The most blocks whose buckets are prefetched together: enough to wait for memory once, and few
 /// enough to stay in the cache until they are used.
@@ -34,7 +34,7 @@ pub(crate) struct ChainSegment<'a> {
 
 /// The copies that a removal is taking from one run.
 #[derive(Default)]
-struct RunRemoval {
+struct RunRemovalMasks {
     run: Option<RunNumber>,
     /// The blocks that are usual, and still have their copy.
     removable: u64,
@@ -46,8 +46,8 @@ struct RunRemoval {
 impl BlockTable {
     /// Begins to load the buckets of the blocks, and returns their probes in the index of hashes.
     #[inline]
-    pub(crate) fn prefetch(&self, blocks: &[Block]) -> [Probe; PREFETCHED_BLOCKS] {
-        let mut probes = [Probe::default(); PREFETCHED_BLOCKS];
+    pub(crate) fn prefetch(&self, blocks: &[Block]) -> [ProbeStart; PREFETCHED_BLOCKS] {
+        let mut probes = [ProbeStart::default(); PREFETCHED_BLOCKS];
         for (probe, block) in probes.iter_mut().zip(blocks) {
             *probe = self.index.by_hash.prefetch(block.hash);
             self.index.by_key.prefetch(block.key);
@@ -118,7 +118,12 @@ impl BlockTable {
     /// Enters the leading blocks whose hash and key are new into the index of hashes, with the ids
     /// from `first_id` on. Returns their number. The caller puts the blocks there.
     #[inline]
-    fn index_new_blocks(&mut self, blocks: &[Block], probes: &[Probe], first_id: SlotId) -> usize {
+    fn index_new_blocks(
+        &mut self,
+        blocks: &[Block],
+        probes: &[ProbeStart],
+        first_id: SlotId,
+    ) -> usize {
         let runs = &self.runs;
         let index = &mut self.index;
 
@@ -152,10 +157,10 @@ impl BlockTable {
         is_selected: impl Fn(u16) -> bool,
         mut on_removed: impl FnMut(u64),
     ) -> usize {
-        let mut removal = RunRemoval::default();
+        let mut removal = RunRemovalMasks::default();
         let total = hashes.len();
         let mut count = 0;
-        let mut probes = [Probe::default(); PREFETCHED_BLOCKS];
+        let mut probes = [ProbeStart::default(); PREFETCHED_BLOCKS];
 
         'hashes: for hashes in hashes.chunks(PREFETCHED_BLOCKS) {
             for (probe, hash) in probes.iter_mut().zip(hashes) {
@@ -210,7 +215,7 @@ impl BlockTable {
     /// Loads everything that the removal of these blocks reads. Each step needs what the step before
     /// has loaded.
     #[inline(never)]
-    fn prefetch_scattered(&self, probes: &[Probe]) {
+    fn prefetch_scattered(&self, probes: &[ProbeStart]) {
         let mut ids = SmallVec::<[SlotId; PREFETCHED_BLOCKS]>::new();
         for probe in probes {
             if let Some(id) = self.index.by_hash.guess(*probe) {
@@ -232,11 +237,11 @@ impl BlockTable {
         number: RunNumber,
         medium: Medium,
         is_selected: impl Fn(u16) -> bool,
-    ) -> RunRemoval {
+    ) -> RunRemovalMasks {
         let run = &self.runs[number];
-        let mut removal = RunRemoval {
+        let mut removal = RunRemovalMasks {
             run: Some(number),
-            ..RunRemoval::default()
+            ..RunRemovalMasks::default()
         };
 
         if is_selected(run.space) {
@@ -254,7 +259,7 @@ impl BlockTable {
     }
 
     #[inline]
-    fn finish_removal(&mut self, removal: &RunRemoval, medium: Medium) {
+    fn finish_removal(&mut self, removal: &RunRemovalMasks, medium: Medium) {
         let Some(number) = removal.run else {
             return;
         };

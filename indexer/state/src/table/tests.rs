@@ -95,8 +95,9 @@ fn only_an_append_copies_blocks_that_a_clone_shares() {
     store(&mut table, Some(999), 1000..1002);
     remove(&mut table, (100..110).chain(500..510));
 
-    let is_copied =
-        |(number, run): &(RunNumber, &TableRun)| !run.shares_blocks_with(&table.runs[*number]);
+    let is_copied = |(number, run): &(RunNumber, &BlockRunWithMasks)| {
+        !run.shares_blocks_with(&table.runs[*number])
+    };
     assert_eq!(snapshot.runs.iter().filter(is_copied).count(), 1);
 }
 

@@ -256,7 +256,9 @@ impl NaiveBlocks {
         };
         let key = match (space.profile, parent) {
             (Profile::Engine, _) => Some(scope.engine_key(block.hash)),
-            (Profile::Content, None) => Some(scope.key(ContentChain::root().push(block.local))),
+            (Profile::Content, None) => {
+                Some(scope.key(ContentChainHasher::root().push(block.local)))
+            }
             (Profile::Content, Some(_)) => self.resolve(&parked),
         };
         match key {
@@ -324,7 +326,7 @@ impl NaiveBlocks {
             None => Some(*key),
             Some(_) if *scope != parked.scope.0 => None,
             Some(local) => {
-                let mut chain = ContentChain::after(parked.scope.chain(*key));
+                let mut chain = ContentChainHasher::after(parked.scope.chain(*key));
                 Some(parked.scope.key(chain.push(local)))
             }
         }

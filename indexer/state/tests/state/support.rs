@@ -86,7 +86,7 @@ pub(crate) fn events(number: u32, messages: Vec<Message>) -> Command {
 
 /// The key of a chain of local hashes in space 0.
 pub(crate) fn key(locals: &[u64]) -> BlockKey {
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let value = locals
         .iter()
         .map(|local| chain.push(LocalHash(*local)))

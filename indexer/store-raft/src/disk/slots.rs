@@ -60,7 +60,7 @@ pub(super) struct OccupiedLogSlot {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct SlotGroup {
+struct LogSlotGroupUsage {
     /// Slots that are used, or will be.
     needed: u32,
     bytes: usize,
@@ -69,7 +69,7 @@ struct SlotGroup {
 #[derive(Debug, Default)]
 pub(super) struct LogSlotAllocator {
     /// All groups that have keys in the database.
-    groups: BTreeMap<GroupNumber, SlotGroup>,
+    groups: BTreeMap<GroupNumber, LogSlotGroupUsage>,
     last_prepared: GroupNumber,
     prepared: VecDeque<GroupNumber>,
     /// The slots that the current group has left.
@@ -147,7 +147,7 @@ impl LogSlotAllocator {
         self.groups.len() - self.emptied.len()
     }
 
-    fn group(&mut self, number: GroupNumber) -> &mut SlotGroup {
+    fn group(&mut self, number: GroupNumber) -> &mut LogSlotGroupUsage {
         self.groups.entry(number).or_default()
     }
 

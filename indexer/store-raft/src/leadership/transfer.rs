@@ -15,7 +15,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
-use crate::cluster::RaftGroupView;
+use crate::cluster::LocalRaftHandle;
 use crate::proposals::ProposalQueue;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
@@ -25,7 +25,7 @@ use crate::types::NodeId;
 const ELECTION_WRITES: u32 = 6;
 
 pub(crate) struct LeadershipTransfer {
-    pub(crate) cluster: RaftGroupView,
+    pub(crate) cluster: LocalRaftHandle,
     pub(crate) proposals: Arc<ProposalQueue>,
 }
 
@@ -49,7 +49,7 @@ impl LeadershipTransfer {
 
     /// Returns when this node does not lead, or when there is no other voter.
     async fn transfer(&self, to: Option<NodeId>) {
-        let _guard = TransferGuard::begin(self);
+        let _guard = AppendPauseGuard::begin(self);
         self.proposals.idle().await;
         if !self.cluster.leads() || self.cluster.other_voters().is_empty() {
             return;
@@ -127,16 +127,16 @@ impl LeadershipTransfer {
 }
 
 /// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.
-struct TransferGuard<'a>(&'a RaftGroupView);
+struct AppendPauseGuard<'a>(&'a LocalRaftHandle);
 
-impl<'a> TransferGuard<'a> {
+impl<'a> AppendPauseGuard<'a> {
     fn begin(transfer: &'a LeadershipTransfer) -> Self {
         transfer.cluster.health.pause_appends();
         Self(&transfer.cluster)
     }
 }
 
-impl Drop for TransferGuard<'_> {
+impl Drop for AppendPauseGuard<'_> {
     fn drop(&mut self) {
         self.0.raft.runtime_config().heartbeat(true);
         self.0.health.set_successor(None);

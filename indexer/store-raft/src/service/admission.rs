@@ -43,27 +43,27 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The nodes' service behind admission control.
 #[derive(Clone)]
-pub(crate) struct AdmittedService {
+pub(crate) struct AdmissionControlledRaftService {
     node: Arc<Node>,
     /// Appends and snapshots.
-    large: LimitedService,
+    large: ConcurrencyLimitedRaftService,
     /// Other calls of members.
-    small: LimitedService,
+    small: ConcurrencyLimitedRaftService,
     /// Calls that need no directory id.
-    public: LimitedService,
+    public: ConcurrencyLimitedRaftService,
 }
 
 /// Calls that share a size limit and permits.
 #[derive(Clone)]
-struct LimitedService {
+struct ConcurrencyLimitedRaftService {
     service: StoreRaftServer<RaftService>,
     permits: Arc<Semaphore>,
 }
 
-impl AdmittedService {
+impl AdmissionControlledRaftService {
     pub(crate) fn new(node: &Arc<Node>) -> Self {
         let service = Arc::new(RaftService::new(Arc::clone(node)));
-        let class = |bytes, calls| LimitedService {
+        let class = |bytes, calls| ConcurrencyLimitedRaftService {
             service: StoreRaftServer::from_arc(Arc::clone(&service))
                 .max_decoding_message_size(bytes)
                 .max_encoding_message_size(bytes),
@@ -108,13 +108,13 @@ fn hex_header(request: &http::Request<Body>, key: &str) -> Option<u64> {
     u64::from_str_radix(number, 16).ok()
 }
 
-impl NamedService for AdmittedService {
+impl NamedService for AdmissionControlledRaftService {
     const NAME: &'static str = StoreRaftServer::<RaftService>::NAME;
 }
 
 type HttpResult = Result<http::Response<Body>, Infallible>;
 
-impl Service<http::Request<Body>> for AdmittedService {
+impl Service<http::Request<Body>> for AdmissionControlledRaftService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = HttpResult> + Send>>;

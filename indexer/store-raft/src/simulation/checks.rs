@@ -12,7 +12,7 @@ use proto_model::Revision;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Violation;
-use super::fleet::{Fleet, Members};
+use super::fleet::{Members, SimulatedRaftCluster};
 use super::host::world;
 use crate::rpc::wire;
 use crate::store::RaftStore;
@@ -120,7 +120,7 @@ impl InvariantChecker {
     }
 }
 
-impl Fleet {
+impl SimulatedRaftCluster {
     pub(super) fn check(&mut self) -> Result<(), Violation> {
         if let Some(panic) = world().panic.lock().take() {
             return Err(panic);

@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(250);
 
 pub(super) type Members = StoredMembership<NodeId, RaftNode>;
 
-pub(super) struct Fleet {
+pub(super) struct SimulatedRaftCluster {
     /// Draws the schedule.
     pub(super) random: SmallRng,
     /// Never shrinks, so that an index names a machine.
@@ -72,7 +72,7 @@ pub(super) struct Process {
     pub(super) mount: Arc<MountedVolume>,
 }
 
-impl Fleet {
+impl SimulatedRaftCluster {
     /// A fleet without machines, and its writer.
     pub(super) fn drawn(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);

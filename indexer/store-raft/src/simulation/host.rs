@@ -64,14 +64,14 @@ pub(crate) fn open_disk(
 }
 
 thread_local! {
-    static WORLD: RefCell<Option<Arc<World>>> = const { RefCell::new(None) };
+    static WORLD: RefCell<Option<Arc<SimulatedEnvironment>>> = const { RefCell::new(None) };
 }
 
-pub(super) fn world() -> Arc<World> {
+pub(super) fn world() -> Arc<SimulatedEnvironment> {
     WORLD.with_borrow(Clone::clone).expect("a simulation runs")
 }
 
-pub(super) struct World {
+pub(super) struct SimulatedEnvironment {
     began: Instant,
     random: Mutex<SmallRng>,
     pub(super) network: Mutex<Network>,
@@ -87,7 +87,7 @@ pub(super) struct World {
     trace: Mutex<Vec<String>>,
 }
 
-impl World {
+impl SimulatedEnvironment {
     /// Makes this thread a simulation's, until [`leave`](Self::leave).
     pub(super) fn enter(seed: u64) -> Arc<Self> {
         static HOOK: Once = Once::new();
@@ -163,9 +163,9 @@ impl World {
 }
 
 /// Simulated time in the logs.
-pub(super) struct Clock;
+pub(super) struct SimulatedLogTimestamps;
 
-impl FormatTime for Clock {
+impl FormatTime for SimulatedLogTimestamps {
     fn format_time(&self, to: &mut Writer<'_>) -> fmt::Result {
         let world = WORLD.with_borrow(Clone::clone);
         write!(to, "{:>8.3}", world.map_or(0.0, |world| world.seconds()))

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use indexer_store::{
-    AgreementFindings, ConfigurationOffer, Position, configuring, negotiate, report_divergence,
+    ConfigurationOffer, ConfigurationShortfallReporter, Position, configuring, negotiate,
+    report_divergence,
 };
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
@@ -48,7 +49,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
         sleep(Duration::from_millis(5)).await;
     }
 
-    let findings = AgreementFindings::new(cluster.settings.state.offer());
+    let findings = ConfigurationShortfallReporter::new(cluster.settings.state.offer());
     loop {
         changes.mark_unchanged();
         watched.set_capacity((cluster.settings.state.read_capacity)());

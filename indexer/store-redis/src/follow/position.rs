@@ -7,7 +7,7 @@ use proto_model::{Batch, Revision};
 use crate::stream::{EntryPayload, StreamEntry};
 
 #[derive(Debug)]
-pub(super) struct StreamPosition {
+pub(super) struct ReplicaAtStreamPosition {
     pub(super) revision: Revision,
     /// Bytes of all batches up to here.
     pub(super) total: u64,
@@ -25,13 +25,13 @@ enum FollowerReplica {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum EntryOutcome {
+pub(super) enum EntryContinuity {
     Taken,
     /// Entries are missing before this one.
     Gap,
 }
 
-impl StreamPosition {
+impl ReplicaAtStreamPosition {
     /// A loaded state that must reach `until` before it is served.
     pub(super) fn loaded(state: State, revision: Revision, total: u64, until: Revision) -> Self {
         Self {
@@ -67,7 +67,7 @@ impl StreamPosition {
     }
 
     /// Applies the entry if it is the next one.
-    pub(super) fn take(&mut self, entry: &StreamEntry) -> Result<EntryOutcome, AppendError> {
+    pub(super) fn take(&mut self, entry: &StreamEntry) -> Result<EntryContinuity, AppendError> {
         match &entry.payload {
             EntryPayload::Batch {
                 batch,
@@ -85,12 +85,12 @@ impl StreamPosition {
                 }
             }
             EntryPayload::Batch { .. } | EntryPayload::Epoch { .. } => {
-                return Ok(EntryOutcome::Gap);
+                return Ok(EntryContinuity::Gap);
             }
         }
 
         self.revision = entry.revision;
-        Ok(EntryOutcome::Taken)
+        Ok(EntryContinuity::Taken)
     }
 
     /// Whether a batch is the next one. The byte total detects a stream that was rolled back and
@@ -166,10 +166,10 @@ mod tests {
         }
     }
 
-    fn position(revision: u64, until: u64) -> StreamPosition {
+    fn position(revision: u64, until: u64) -> ReplicaAtStreamPosition {
         let settings = StateSettings::default();
         let state = State::new(settings.limits);
-        StreamPosition::loaded(state, Revision(revision), revision * 10, Revision(until))
+        ReplicaAtStreamPosition::loaded(state, Revision(revision), revision * 10, Revision(until))
     }
 
     #[test]
@@ -180,13 +180,13 @@ mod tests {
 
         assert_eq!(
             position.take(&batch(11)).expect("open"),
-            EntryOutcome::Taken
+            EntryContinuity::Taken
         );
         assert!(position.serve_if_ready(None, "e", &settings).is_none());
 
         assert_eq!(
             position.take(&batch(12)).expect("open"),
-            EntryOutcome::Taken
+            EntryContinuity::Taken
         );
         let watched = position
             .serve_if_ready(None, "e", &settings)
@@ -204,28 +204,31 @@ mod tests {
 
         assert_eq!(
             position.take(&epoch(99, 9)).expect("open"),
-            EntryOutcome::Gap
+            EntryContinuity::Gap
         );
 
         assert_eq!(
             position.take(&epoch(99, 10)).expect("open"),
-            EntryOutcome::Taken
+            EntryContinuity::Taken
         );
         assert_eq!(watched.revision(), Revision(99));
         assert_eq!(position.epoch.as_deref(), Some("99"));
 
-        assert_eq!(position.take(&batch(101)).expect("open"), EntryOutcome::Gap);
+        assert_eq!(
+            position.take(&batch(101)).expect("open"),
+            EntryContinuity::Gap
+        );
         let mut next = batch(100);
         assert_eq!(
             position.take(&next).expect("open"),
-            EntryOutcome::Gap,
+            EntryContinuity::Gap,
             "another sum"
         );
 
         if let EntryPayload::Batch { total, .. } = &mut next.payload {
             *total = 110;
         }
-        assert_eq!(position.take(&next).expect("open"), EntryOutcome::Taken);
+        assert_eq!(position.take(&next).expect("open"), EntryContinuity::Taken);
     }
 
     #[test]
@@ -234,7 +237,7 @@ mod tests {
         let mut position = position(10, 11);
         assert_eq!(
             position.take(&batch(11)).expect("open"),
-            EntryOutcome::Taken
+            EntryContinuity::Taken
         );
         position
             .serve_if_ready(None, "e", &settings)
@@ -245,12 +248,12 @@ mod tests {
         if let EntryPayload::Batch { total, .. } = &mut other.payload {
             *total += 2;
         }
-        assert_eq!(position.take(&other).expect("open"), EntryOutcome::Gap);
+        assert_eq!(position.take(&other).expect("open"), EntryContinuity::Gap);
         assert_eq!(position.revision, Revision(11));
 
         assert_eq!(
             position.take(&batch(12)).expect("open"),
-            EntryOutcome::Taken
+            EntryContinuity::Taken
         );
     }
 }

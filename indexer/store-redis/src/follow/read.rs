@@ -6,7 +6,7 @@ use indexer_state::{Restorer, State};
 use proto_model::Revision;
 
 use crate::compat::announce_loading;
-use crate::epoch::OpenedHistory;
+use crate::epoch::HistoryMetadataAtOpen;
 use crate::error::LinkError;
 use crate::link::MasterLink;
 use crate::settings::RedisSettings;
@@ -16,7 +16,7 @@ use crate::stored::{RedisKeyNames, decode_piece};
 const PIECES_AT_ONCE: u64 = 16;
 
 /// A state and its position.
-pub(super) struct LoadedState {
+pub(super) struct LoadedIndexAtRevision {
     pub(super) state: State,
     pub(super) revision: Revision,
     /// Bytes of all batches up to `revision`.
@@ -27,13 +27,13 @@ pub(super) struct LoadedState {
 pub(super) async fn load(
     link: &MasterLink,
     keys: &RedisKeyNames,
-    opened: &OpenedHistory,
+    opened: &HistoryMetadataAtOpen,
     settings: &RedisSettings,
-) -> Result<LoadedState, LinkError> {
+) -> Result<LoadedIndexAtRevision, LinkError> {
     let checkpoint = &opened.checkpoint;
     let limits = settings.state.limits.clone();
     if checkpoint.number == 0 {
-        return Ok(LoadedState {
+        return Ok(LoadedIndexAtRevision {
             state: State::new(limits),
             revision: opened.origin,
             total: 0,
@@ -63,7 +63,7 @@ pub(super) async fn load(
         next = end;
     }
 
-    Ok(LoadedState {
+    Ok(LoadedIndexAtRevision {
         state: restorer.finish().map_err(|error| damaged(&error))?,
         revision: checkpoint.revision,
         total: checkpoint.total,

@@ -8,12 +8,12 @@ use proto_model::{Fingerprint, Revision};
 use redis::Script;
 use tokio::time::Instant;
 
-use super::position::{EntryOutcome, StreamPosition};
+use super::position::{EntryContinuity, ReplicaAtStreamPosition};
 use super::read::load;
-use super::{FollowerState, FollowerStatus, StreamFollower};
-use crate::budget::StreamLimits;
+use super::{FollowerStatus, SharedStreamFollower, StreamFollower};
+use crate::budget::UncheckpointedByteLimits;
 use crate::checkpoint::Checkpointer;
-use crate::epoch::{OpenedHistory, open};
+use crate::epoch::{HistoryMetadataAtOpen, open};
 use crate::error::LinkError;
 use crate::link::{MasterLink, ScriptReply, ServerInfo, millis};
 use crate::memory::make_room;
@@ -51,11 +51,11 @@ const BLOCK_BYTES_MIN: u64 = 16;
 const TOO_LARGE_PAUSE: Duration = Duration::from_secs(600);
 
 pub(super) struct FollowerTask {
-    shared: Arc<FollowerState>,
+    shared: Arc<SharedStreamFollower>,
     keys: RedisKeyNames,
     link: MasterLink,
     checkpointer: Checkpointer,
-    position: Option<StreamPosition>,
+    position: Option<ReplicaAtStreamPosition>,
     /// Entries that the next read asks for.
     entries_per_read: usize,
     polled_at: Instant,
@@ -226,13 +226,16 @@ impl FollowerTask {
         }
     }
 
-    async fn load_checkpoint(&self, opened: &OpenedHistory) -> Result<StreamPosition, LinkError> {
+    async fn load_checkpoint(
+        &self,
+        opened: &HistoryMetadataAtOpen,
+    ) -> Result<ReplicaAtStreamPosition, LinkError> {
         let settings = &self.shared.settings;
         let loading = load(&self.link, &self.keys, opened, settings);
         let loaded = Box::pin(loading).await?;
         self.shared.metrics.loads.inc();
 
-        Ok(StreamPosition::loaded(
+        Ok(ReplicaAtStreamPosition::loaded(
             loaded.state,
             loaded.revision,
             loaded.total,
@@ -241,7 +244,10 @@ impl FollowerTask {
     }
 
     /// Reads once, and asks Redis for its revision if there was nothing.
-    async fn read(&mut self, opened: &OpenedHistory) -> Result<Option<ReadStopReason>, LinkError> {
+    async fn read(
+        &mut self,
+        opened: &HistoryMetadataAtOpen,
+    ) -> Result<Option<ReadStopReason>, LinkError> {
         let Some(position) = &self.position else {
             return Ok(Some(ReadStopReason::Gap));
         };
@@ -290,7 +296,7 @@ impl FollowerTask {
 
     /// Starts serving a loaded state once it has reached the revision at opening. Returns whether it
     /// has done so now.
-    fn serve_if_ready(&mut self, opened: &OpenedHistory) -> bool {
+    fn serve_if_ready(&mut self, opened: &HistoryMetadataAtOpen) -> bool {
         let Some(position) = &mut self.position else {
             return false;
         };
@@ -380,7 +386,8 @@ impl FollowerTask {
             }
 
             let settings = &self.shared.settings.checkpoint;
-            let limits = StreamLimits::new(settings, server.maxmemory(), reply.checkpoint_bytes);
+            let limits =
+                UncheckpointedByteLimits::new(settings, server.maxmemory(), reply.checkpoint_bytes);
             // Only the checkpoint of a configured state ends a request.
             let is_requested = reply.is_requested && watched.configuration().is_some();
             self.checkpointer.start_if_due(
@@ -403,7 +410,10 @@ impl FollowerTask {
     /// because they may go to another.
     fn confirm(&self, revision: Revision, sent: Instant) {
         let is_writable = self.shared.status.borrow().unwritable.is_none();
-        let served = self.position.as_ref().and_then(StreamPosition::served);
+        let served = self
+            .position
+            .as_ref()
+            .and_then(ReplicaAtStreamPosition::served);
         if is_writable && let Some(watched) = served {
             watched.confirm(revision, sent.elapsed());
         }
@@ -492,11 +502,14 @@ fn batch_bytes(entry: &StreamEntry) -> usize {
     }
 }
 
-fn apply_entries(position: &mut StreamPosition, entries: &[StreamEntry]) -> Option<ReadStopReason> {
+fn apply_entries(
+    position: &mut ReplicaAtStreamPosition,
+    entries: &[StreamEntry],
+) -> Option<ReadStopReason> {
     for entry in entries {
         match position.take(entry) {
-            Ok(EntryOutcome::Taken) => {}
-            Ok(EntryOutcome::Gap) => {
+            Ok(EntryContinuity::Taken) => {}
+            Ok(EntryContinuity::Gap) => {
                 tracing::info!(
                     at = position.revision.0,
                     found = entry.revision.0,

@@ -26,13 +26,13 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// The headers of one endpoint's publishers, as stored under its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EndpointHeaders {
+pub(crate) struct EndpointPublisherHeaders {
     /// Changes with every write to the key, and is never used twice.
     pub(crate) version: String,
     pub(crate) ranks: BTreeMap<u32, PublisherImage>,
 }
 
-impl Default for EndpointHeaders {
+impl Default for EndpointPublisherHeaders {
     fn default() -> Self {
         Self {
             version: NO_VERSION.to_owned(),
@@ -41,7 +41,7 @@ impl Default for EndpointHeaders {
     }
 }
 
-impl EndpointHeaders {
+impl EndpointPublisherHeaders {
     pub(crate) fn read(fields: HashFields) -> Result<Self, LinkError> {
         let malformed = LinkError::Malformed {
             what: "a field of an endpoint's headers",
@@ -65,22 +65,22 @@ impl EndpointHeaders {
 
 /// A cache of headers. A commit that conflicts returns the outdated ones.
 #[derive(Debug, Default)]
-pub(crate) struct HeaderCache {
-    endpoints: HashMap<Endpoint, EndpointHeaders>,
+pub(crate) struct PublisherHeaderCache {
+    endpoints: HashMap<Endpoint, EndpointPublisherHeaders>,
     /// When the oldest entry was added.
     filled_since: Option<Instant>,
 }
 
-impl HeaderCache {
+impl PublisherHeaderCache {
     pub(crate) fn knows(&self, endpoint: &Endpoint) -> bool {
         self.endpoints.contains_key(endpoint)
     }
 
-    pub(crate) fn get(&self, endpoint: &Endpoint) -> Option<&EndpointHeaders> {
+    pub(crate) fn get(&self, endpoint: &Endpoint) -> Option<&EndpointPublisherHeaders> {
         self.endpoints.get(endpoint)
     }
 
-    pub(crate) fn put(&mut self, endpoint: Endpoint, headers: EndpointHeaders) {
+    pub(crate) fn put(&mut self, endpoint: Endpoint, headers: EndpointPublisherHeaders) {
         self.filled_since.get_or_insert_with(Instant::now);
         self.endpoints.insert(endpoint, headers);
     }
@@ -117,7 +117,7 @@ impl EndpointHeaderUpdate {
     /// The change from the stored headers to `after`.
     pub(crate) fn new(
         endpoint: Endpoint,
-        before: &EndpointHeaders,
+        before: &EndpointPublisherHeaders,
         after: BTreeMap<u32, PublisherImage>,
     ) -> Result<Self, LinkError> {
         let mut fields = Vec::new();
@@ -142,12 +142,12 @@ impl EndpointHeaderUpdate {
     }
 
     /// Publishers added, less those removed.
-    pub(crate) fn added(&self, before: &EndpointHeaders) -> i64 {
+    pub(crate) fn added(&self, before: &EndpointPublisherHeaders) -> i64 {
         self.after.len() as i64 - before.ranks.len() as i64
     }
 
     /// What the key holds once the commit has given it `version`.
-    pub(crate) fn committed(self, version: &str) -> (Endpoint, EndpointHeaders) {
+    pub(crate) fn committed(self, version: &str) -> (Endpoint, EndpointPublisherHeaders) {
         let version = if self.removed {
             NO_VERSION.to_owned()
         } else if self.fields.is_empty() {
@@ -156,7 +156,7 @@ impl EndpointHeaderUpdate {
             version.to_owned()
         };
         let ranks = self.after;
-        (self.endpoint, EndpointHeaders { version, ranks })
+        (self.endpoint, EndpointPublisherHeaders { version, ranks })
     }
 }
 

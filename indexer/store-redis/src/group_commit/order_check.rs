@@ -16,12 +16,14 @@ use proto_model::{
     Outcome, Publisher, Rank, StoredBlock,
 };
 
-use super::headers::{EndpointHeaderUpdate, EndpointHeaders, HeaderCache, header_of, state_of};
+use super::headers::{
+    EndpointHeaderUpdate, EndpointPublisherHeaders, PublisherHeaderCache, header_of, state_of,
+};
 use crate::error::LinkError;
 
 /// Checks the batches of one group, in order.
 pub(crate) struct BatchOrderChecker<'a> {
-    headers: &'a HeaderCache,
+    headers: &'a PublisherHeaderCache,
     limits: &'a StateLimits,
     /// Publishers that may still be added.
     free_capacity: i64,
@@ -58,7 +60,11 @@ pub(crate) fn endpoints(batch: &Batch) -> impl Iterator<Item = &Endpoint> {
 
 impl<'a> BatchOrderChecker<'a> {
     /// `headers` must have the endpoints of all batches. `publishers` is the store's current count.
-    pub(crate) fn new(headers: &'a HeaderCache, limits: &'a StateLimits, publishers: u64) -> Self {
+    pub(crate) fn new(
+        headers: &'a PublisherHeaderCache,
+        limits: &'a StateLimits,
+        publishers: u64,
+    ) -> Self {
         let capacity = i64::try_from(limits.publishers).unwrap_or(i64::MAX);
         let used = i64::try_from(publishers).unwrap_or(i64::MAX);
         Self {
@@ -108,7 +114,7 @@ impl<'a> BatchOrderChecker<'a> {
         by_endpoint.into_iter().map(write).collect()
     }
 
-    fn before(&self, endpoint: &Endpoint) -> EndpointHeaders {
+    fn before(&self, endpoint: &Endpoint) -> EndpointPublisherHeaders {
         self.headers.get(endpoint).cloned().unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@ use indexer_store::host_and_port;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Value};
 
-use crate::connection::{ResolvedName, info_field, open_connection, unbracketed};
+use crate::connection::{WatchedDnsResolution, info_field, open_connection, unbracketed};
 use crate::error::LinkError;
 use crate::settings::{RedisSettings, Topology};
 use crate::stored::RedisKeyNames;
@@ -29,7 +29,7 @@ pub(super) struct SeedNode {
 
 struct SeedNodeConnection {
     connection: MultiplexedConnection,
-    name: ResolvedName,
+    name: WatchedDnsResolution,
     /// Optional commands that were refused on this connection, by their second word.
     refused: Vec<&'static str>,
 }

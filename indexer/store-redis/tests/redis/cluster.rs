@@ -1,6 +1,6 @@
 //! A cluster of three nodes, and the suite on it.
 
-use indexer_store::conformance::Setup;
+use indexer_store::conformance::RequiredStoreSetup;
 use indexer_store_redis::Topology;
 use simulator::process::free_port;
 
@@ -52,7 +52,7 @@ fn topology(nodes: &[Server]) -> Topology {
     }
 }
 
-async fn make(setup: Setup) -> On<Vec<Server>> {
+async fn make(setup: RequiredStoreSetup) -> On<Vec<Server>> {
     let nodes = cluster().await;
     let mut options = options(topology(&nodes));
     set_up(&mut options, setup);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use indexer_store::conformance::Setup;
+use indexer_store::conformance::RequiredStoreSetup;
 use indexer_store::{AppendError, Appended, IndexWatch, IndexWriter, WatchStream};
 use indexer_store_redis::RedisStore;
 use proto_model::Batch;
@@ -29,15 +29,15 @@ impl<T: Send + Sync + 'static> IndexWatch for On<T> {
     }
 }
 
-pub(crate) fn set_up(options: &mut indexer_store_redis::RedisSettings, setup: Setup) {
-    if setup == Setup::ShortRing {
+pub(crate) fn set_up(options: &mut indexer_store_redis::RedisSettings, setup: RequiredStoreSetup) {
+    if setup == RequiredStoreSetup::ShortRing {
         options.state.ring_bytes = 1 << 14;
     }
     // Checkpoints come so often that every case meets some.
     options.checkpoint.stream_bytes_min = 1 << 12;
 }
 
-async fn make(setup: Setup) -> On<Server> {
+async fn make(setup: RequiredStoreSetup) -> On<Server> {
     let server = Server::start().await;
     let mut options = server.options();
     set_up(&mut options, setup);

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use indexer_store::conformance::{Outage, drains, lease};
+use indexer_store::conformance::{OutageRecoveryBatches, drains, lease};
 use indexer_store_redis::FORMAT;
 
 use crate::make::{append, batch, events, message, publisher};
@@ -60,7 +60,12 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         }
 
         if format >= 5 {
-            assert_eq!(reader.replica.key_count_of(&Outage::default().publisher), 7);
+            assert_eq!(
+                reader
+                    .replica
+                    .key_count_of(&OutageRecoveryBatches::default().publisher),
+                7
+            );
             assert!(reader.replica.asked().is_empty());
         }
     }
@@ -77,7 +82,7 @@ async fn write_newest_format() {
     let store = connect(settings).await;
     let mut reader = reader_of(&store);
 
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
     append(&store, &outage.gap).await;
     append(&store, &outage.answers[0]).await;
     append(&store, &drains(&[1], &[2])).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indexer_store::conformance::{Outage, drains, lease};
+use indexer_store::conformance::{OutageRecoveryBatches, drains, lease};
 use indexer_store::{AppendError, IndexWriter, WatchItem};
 use indexer_store_redis::{RedisSettings, RedisStore};
 use proto_model::{Fingerprint, Revision};
@@ -232,7 +232,9 @@ async fn keep_format_retains_support_for_drains_and_leases_after_redis_data_loss
 
         append(&store, &drains(&[], &[1])).await;
         append(&store, &lease(1, 1, Some(1), &[])).await;
-        let refused = store.append(&Outage::default().answers[0]).await;
+        let refused = store
+            .append(&OutageRecoveryBatches::default().answers[0])
+            .await;
         assert!(matches!(refused, Err(AppendError::Refused { .. })));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use indexer_store::conformance::Outage;
+use indexer_store::conformance::OutageRecoveryBatches;
 use indexer_store::{AppendError, IndexWriter, WatchError, WatchItem};
 use proto_model::{SequenceGap, Trust};
 
@@ -140,7 +140,7 @@ async fn revalidation_lost_by_redis_is_repeated() {
     let mut server = Server::start().await;
     let store = server.store().await;
     let mut reader = reader_of(&store);
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
 
     server.ask::<()>(&["SAVE"]).await;
     append(&store, &outage.gap).await;

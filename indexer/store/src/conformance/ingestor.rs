@@ -3,7 +3,7 @@
 use proto_model::{Batch, Command, Outcome};
 
 use super::append;
-use super::fleet::{Fleet, Stream};
+use super::fleet::{GeneratedPublisherStreams, Stream};
 use super::make::events;
 use super::workload::Random;
 use crate::seam::IndexWriter;
@@ -11,7 +11,7 @@ use crate::seam::IndexWriter;
 /// Delivers a fleet's streams. Advances only past what the store has accepted.
 pub(super) struct Ingestor<'a> {
     random: Random,
-    fleet: &'a Fleet,
+    fleet: &'a GeneratedPublisherStreams,
     positions: Vec<Position>,
     /// Gaps that the store reported.
     pub(super) gaps: usize,
@@ -31,14 +31,14 @@ struct Position {
 }
 
 /// What one command of a batch was made from.
-struct SentCommand {
+struct SentCommandOrigin {
     stream: usize,
     /// Where to continue if the whole command is accepted; `None` for a repetition.
     then: Option<Position>,
 }
 
 impl<'a> Ingestor<'a> {
-    pub(super) fn new(seed: u64, fleet: &'a Fleet) -> Self {
+    pub(super) fn new(seed: u64, fleet: &'a GeneratedPublisherStreams) -> Self {
         Self {
             random: Random::new(seed),
             fleet,
@@ -71,7 +71,7 @@ impl<'a> Ingestor<'a> {
     }
 
     /// A few runs of messages, each from another stream, so that their outcomes are independent.
-    fn next_batch(&mut self) -> Option<(Batch, Vec<SentCommand>)> {
+    fn next_batch(&mut self) -> Option<(Batch, Vec<SentCommandOrigin>)> {
         let open = |at: &usize| {
             self.positions[*at].incarnation < self.fleet.streams[*at].incarnations.len()
         };
@@ -84,7 +84,7 @@ impl<'a> Ingestor<'a> {
             let stream = open.swap_remove(self.random.index(open.len()));
             let (command, then) = self.next_run(stream);
             commands.push(command);
-            all.push(SentCommand { stream, then });
+            all.push(SentCommandOrigin { stream, then });
         }
         (!commands.is_empty()).then_some((Batch { commands }, all))
     }

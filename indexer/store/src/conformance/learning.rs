@@ -14,7 +14,7 @@ use crate::seam::{IndexWatch, IndexWriter};
 /// The batches of one outage and of the learning after it, in order. In the lost messages, the
 /// engine has removed blocks 11 and 12, and has stored 3, 21 and 22.
 #[derive(Debug)]
-pub struct Outage {
+pub struct OutageRecoveryBatches {
     pub publisher: Publisher,
     /// Blocks 1, 2, 11 and 12, the gap, a sweep, and then 4 and 23, which ask about their parents.
     pub gap: Batch,
@@ -24,7 +24,7 @@ pub struct Outage {
     pub turnover: Batch,
 }
 
-impl Default for Outage {
+impl Default for OutageRecoveryBatches {
     fn default() -> Self {
         let publisher = publisher(9);
         let sent = |sequence, changes| {
@@ -98,7 +98,7 @@ async fn live_reader(store: &(impl IndexWriter + IndexWatch)) -> Reader {
 /// Questions, answers and the sweep reach live and late readers alike. A repeated answer changes
 /// nothing.
 pub async fn cache_is_learned_after_missed_events(store: impl IndexWriter + IndexWatch) {
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
     let engine = &outage.publisher;
     let mut live = live_reader(&store).await;
 
@@ -130,7 +130,7 @@ pub async fn cache_is_learned_after_missed_events(store: impl IndexWriter + Inde
 
 /// The answer passes every limit on its way to the state. Only its first blocks were asked about.
 pub async fn ancestry_answer_of_maximum_length_is_accepted(store: impl IndexWriter + IndexWatch) {
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
     let mut live = live_reader(&store).await;
     append(&store, &outage.gap).await;
 

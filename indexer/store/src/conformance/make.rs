@@ -2,7 +2,7 @@
 
 use indexer_state::{State, StateLimits};
 use proto_model::{
-    Batch, BlockKey, Change, Command, ContentChain, DrainChange, DrainId, DrainRecord,
+    Batch, BlockKey, Change, Command, ContentChainHasher, DrainChange, DrainId, DrainRecord,
     DrainedEndpoint, Endpoint, EngineHash, EventsCommand, Extras, IngestorId, KeySpace,
     LeaseRenewal, LeaseTerm, LeasedPublisher, LocalHash, Medium, Message, Profile, Publisher, Rank,
     RouteKind, RouteRecorded, Rules, StoredBlock, Timestamp,
@@ -67,7 +67,7 @@ pub(super) fn route(publisher: &Publisher, kind: RouteKind, keys: &[BlockKey]) -
 
 /// The keys of a prompt whose blocks have these hashes.
 pub(super) fn keys(hashes: &[u64]) -> Vec<BlockKey> {
-    let (scope, mut chain) = (space().scope(), ContentChain::root());
+    let (scope, mut chain) = (space().scope(), ContentChainHasher::root());
     let values = hashes.iter().map(|hash| chain.push(LocalHash(*hash)));
     values.map(|value| scope.key(value)).collect()
 }

@@ -98,7 +98,7 @@ pub(super) struct FrameReader {
     length: u64,
 }
 
-pub(super) enum Frame {
+pub(super) enum FrameReadResult {
     Payload(Vec<u8>),
     /// The file ends between frames.
     End,
@@ -174,15 +174,15 @@ impl FrameReader {
         self.offset
     }
 
-    /// The next frame. After [`Frame::Torn`] the offset is that of the torn one.
-    pub(super) fn next(&mut self) -> Result<Frame, OpenError> {
+    /// The next frame. After [`FrameReadResult::Torn`] the offset is that of the torn one.
+    pub(super) fn next(&mut self) -> Result<FrameReadResult, OpenError> {
         let begin = self.offset;
         let left = self.length - begin;
         if left == 0 {
-            return Ok(Frame::End);
+            return Ok(FrameReadResult::End);
         }
         if left < FRAME_HEADER as u64 {
-            return Ok(Frame::Torn);
+            return Ok(FrameReadResult::Torn);
         }
 
         let header = self.take(FRAME_HEADER)?;
@@ -192,14 +192,14 @@ impl FrameReader {
         if check != length_check(length) {
             if header.iter().all(|byte| *byte == 0) && self.rest_is_zero()? {
                 self.offset = begin;
-                return Ok(Frame::Torn);
+                return Ok(FrameReadResult::Torn);
             }
             self.offset = begin;
             return Err(self.damaged("the check of a frame's length is wrong".to_owned()));
         }
         if u64::from(length) > left - FRAME_HEADER as u64 {
             self.offset = begin;
-            return Ok(Frame::Torn);
+            return Ok(FrameReadResult::Torn);
         }
 
         let payload = self.take(length as usize)?;
@@ -207,7 +207,7 @@ impl FrameReader {
             self.offset = begin;
             return Err(self.damaged(format!("the check of a frame of {length} bytes is wrong")));
         }
-        Ok(Frame::Payload(payload))
+        Ok(FrameReadResult::Payload(payload))
     }
 
     /// A `Damaged` error at the current offset.

@@ -11,7 +11,7 @@ use std::path::Path;
 use proto_model::{Batch, Revision};
 
 use super::files::{self, FileKind};
-use super::frame::{FILE_HEADER, FORMAT, Frame, FrameReader, file_header, write_frame};
+use super::frame::{FILE_HEADER, FORMAT, FrameReadResult, FrameReader, file_header, write_frame};
 use super::{OpenError, io_error};
 use crate::settings::LoadProgress;
 
@@ -126,7 +126,7 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// How far a journal could be read.
-pub(super) struct ReadOutcome {
+pub(super) struct ReadableJournalExtent {
     /// The format of its header.
     pub(super) format: u32,
     /// Bytes up to the end of the last whole frame.
@@ -142,10 +142,10 @@ pub(super) fn read(
     expected: Revision,
     progress: &LoadProgress,
     mut apply: impl FnMut(&Batch) -> Revision,
-) -> Result<ReadOutcome, OpenError> {
+) -> Result<ReadableJournalExtent, OpenError> {
     // A crash may come between a journal's creation and the write of its header.
     if files::length(path)? < FILE_HEADER as u64 {
-        return Ok(ReadOutcome {
+        return Ok(ReadableJournalExtent {
             format: FORMAT,
             length: 0,
             torn: true,
@@ -154,7 +154,7 @@ pub(super) fn read(
 
     let mut frames = FrameReader::open(path, MAGIC, base)?;
     let format = frames.format();
-    let read = |length, torn| ReadOutcome {
+    let read = |length, torn| ReadableJournalExtent {
         format,
         length,
         torn,
@@ -171,7 +171,7 @@ pub(super) fn read(
     loop {
         let begin = frames.offset();
         match frames.next()? {
-            Frame::Payload(payload) => {
+            FrameReadResult::Payload(payload) => {
                 progress.add(frames.offset() - begin);
                 revision = read_group(&payload, revision, &mut apply).map_err(|what| {
                     OpenError::Damaged {
@@ -181,8 +181,8 @@ pub(super) fn read(
                     }
                 })?;
             }
-            Frame::End => return Ok(read(begin, false)),
-            Frame::Torn => return Ok(read(begin, true)),
+            FrameReadResult::End => return Ok(read(begin, false)),
+            FrameReadResult::Torn => return Ok(read(begin, true)),
         }
     }
 }

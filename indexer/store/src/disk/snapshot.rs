@@ -9,7 +9,9 @@ use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
 
 use super::files::{self, FileKind};
-use super::frame::{Frame, FrameReader, file_header, format_of, header_revision, write_frame};
+use super::frame::{
+    FrameReadResult, FrameReader, file_header, format_of, header_revision, write_frame,
+};
 use super::{OpenError, io_error};
 use crate::settings::LoadProgress;
 use crate::watched_state::WatchedState;
@@ -154,7 +156,7 @@ pub fn decode(
         };
 
         match frames.next()? {
-            Frame::Payload(payload) => {
+            FrameReadResult::Payload(payload) => {
                 progress.add(frames.offset() - begin);
                 let piece: ImagePiece = postcard::from_bytes(&payload)
                     .map_err(|error| damaged(format!("a piece cannot be read: {error}")))?;
@@ -162,8 +164,8 @@ pub fn decode(
                     .push(piece)
                     .map_err(|error| damaged(error.to_string()))?;
             }
-            Frame::Torn => return Err(damaged("the file is cut off".to_owned())),
-            Frame::End => {
+            FrameReadResult::Torn => return Err(damaged("the file is cut off".to_owned())),
+            FrameReadResult::End => {
                 return restorer
                     .finish()
                     .map_err(|error| damaged(error.to_string()));

@@ -19,12 +19,12 @@ use common_server::channel::{ChannelPool, ReconnectingChannel};
 use common_server::metrics::Registry;
 use proto_model::Batch;
 
-use self::diagnosis::ConnectionWarnings;
+use self::diagnosis::ConnectionWarningReporter;
 pub use self::diagnosis::call_failure;
-use self::nodes::Nodes;
+use self::nodes::KnownStoreNodes;
 pub use self::settings::RemoteSettings;
-use self::slow_link::SlowLink;
-use super::ExpectedStore;
+use self::slow_link::SlowLinkChannels;
+use super::ClusterIdInterceptor;
 use super::metrics::ClientMetrics;
 use crate::batch::batch_weight;
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
@@ -48,17 +48,17 @@ use crate::settings::InvalidSettings;
 /// Connections are made when they are needed. Use within a Tokio runtime.
 #[derive(Debug, Clone)]
 pub struct RemoteStore {
-    shared: Arc<ClientState>,
+    shared: Arc<SharedStoreClient>,
 }
 
 #[derive(Debug)]
-struct ClientState {
+struct SharedStoreClient {
     settings: RemoteSettings,
-    nodes: Nodes,
+    nodes: KnownStoreNodes,
     append_channels: ChannelPool<ReconnectingChannel>,
-    slow_link: SlowLink,
+    slow_link: SlowLinkChannels,
     metrics: ClientMetrics,
-    warnings: ConnectionWarnings,
+    warnings: ConnectionWarningReporter,
 }
 
 impl RemoteStore {
@@ -66,13 +66,13 @@ impl RemoteStore {
     /// If the settings cannot work.
     pub fn connect(settings: RemoteSettings) -> Result<Self, InvalidSettings> {
         settings.validate()?;
-        let shared = ClientState {
-            nodes: Nodes::new(settings.addresses.clone()),
+        let shared = SharedStoreClient {
+            nodes: KnownStoreNodes::new(settings.addresses.clone()),
             append_channels: ChannelPool::default(),
-            slow_link: SlowLink::default(),
+            slow_link: SlowLinkChannels::default(),
             settings,
             metrics: ClientMetrics::default(),
-            warnings: ConnectionWarnings::default(),
+            warnings: ConnectionWarningReporter::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -84,7 +84,7 @@ impl RemoteStore {
     pub fn learn_members(&self, cluster: Option<&str>, addresses: Vec<String>) {
         self.shared
             .nodes
-            .learn(ExpectedStore::new(cluster), addresses);
+            .learn(ClusterIdInterceptor::new(cluster), addresses);
     }
 
     /// Adds this client's metrics, named `kvatlas_store_client_*`.

@@ -22,7 +22,7 @@ use crate::clocks::clock;
 use crate::seam::{IndexWriter, RENEWAL_INTERVAL};
 
 #[derive(Debug, Default)]
-pub(super) struct OlderIngestors {
+pub(super) struct OlderIngestorLeaseKeeper {
     state: Mutex<OlderIngestorLease>,
 }
 
@@ -38,7 +38,7 @@ struct OlderIngestorLease {
     renewed_at: Option<Instant>,
 }
 
-impl OlderIngestors {
+impl OlderIngestorLeaseKeeper {
     /// Notes a batch that the store has taken from a writer without leases, and renews the lease in
     /// the background if that is due.
     pub(super) fn appended(self: &Arc<Self>, batch: &Batch, writer: &Arc<dyn IndexWriter>) {

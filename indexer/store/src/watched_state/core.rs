@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::confirmations::FreshnessConfirmations;
 use super::ring::DeltaRing;
 use super::snapshot::PinnedSnapshot;
-use super::usage::{BlockUsage, GAVE_WAY_MS};
+use super::usage::{BlockLimitMonitor, GAVE_WAY_MS};
 use crate::clocks::steady_ms;
 use crate::settings::StateSettings;
 
@@ -45,7 +45,7 @@ pub(crate) struct DeltaFeedState {
     pub(crate) watchers_lagged: u64,
     pub(crate) snapshots: u64,
     pub(crate) compactions: u64,
-    pub(super) usage: BlockUsage,
+    pub(super) usage: BlockLimitMonitor,
     /// The state's counters after the last batch.
     pub(crate) counters: Counters,
     /// The finding that blocks have found no key space, and until when it stays.
@@ -67,7 +67,7 @@ impl DeltaFeedState {
             watchers_lagged: 0,
             snapshots: 0,
             compactions: 0,
-            usage: BlockUsage::new(state, settings),
+            usage: BlockLimitMonitor::new(state, settings),
             counters: Counters::default(),
             spaces_full: None,
         }

@@ -17,7 +17,7 @@ const RAISE_SETTING: &str =
     "raise store.blocks in all processes of this store, and restart one at a time";
 
 #[derive(Debug, Default)]
-pub(super) struct BlockUsage {
+pub(super) struct BlockLimitMonitor {
     pub(super) blocks: u64,
     pub(super) limit: u64,
     pub(super) capacity: Option<MemoryCapacity>,
@@ -37,7 +37,7 @@ struct ReachedThresholds {
     is_near_capacity: bool,
 }
 
-impl BlockUsage {
+impl BlockLimitMonitor {
     pub(super) fn new(state: &State, settings: &StateSettings) -> Self {
         let asked = settings.limits.blocks as u64;
         let mut usage = Self {
@@ -172,14 +172,14 @@ impl BlockUsage {
 mod tests {
     use super::*;
 
-    fn usage(capacity: u64, default_max: Option<u64>) -> BlockUsage {
-        BlockUsage {
+    fn usage(capacity: u64, default_max: Option<u64>) -> BlockLimitMonitor {
+        BlockLimitMonitor {
             capacity: Some(MemoryCapacity {
                 blocks: capacity,
                 ..MemoryCapacity::of_node(1 << 30)
             }),
             default_max,
-            ..BlockUsage::default()
+            ..BlockLimitMonitor::default()
         }
     }
 

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use indexer_store::conformance::Setup;
+use indexer_store::conformance::RequiredStoreSetup;
 use indexer_store::{EmbeddedSettings, EmbeddedStore, StateSettings};
 
-fn options(setup: Setup) -> EmbeddedSettings {
+fn options(setup: RequiredStoreSetup) -> EmbeddedSettings {
     let plain = StateSettings {
         heartbeat: Duration::from_millis(50),
         ..Default::default()
     };
     let state = match setup {
-        Setup::Plain => plain,
-        Setup::ShortRing => StateSettings {
+        RequiredStoreSetup::Plain => plain,
+        RequiredStoreSetup::ShortRing => StateSettings {
             ring_bytes: 1 << 14,
             ..plain
         },
@@ -24,9 +24,9 @@ fn options(setup: Setup) -> EmbeddedSettings {
 }
 
 mod in_memory {
-    use super::{EmbeddedStore, Setup, options};
+    use super::{EmbeddedStore, RequiredStoreSetup, options};
 
-    async fn make(setup: Setup) -> EmbeddedStore {
+    async fn make(setup: RequiredStoreSetup) -> EmbeddedStore {
         EmbeddedStore::in_memory(options(setup))
     }
 
@@ -42,7 +42,7 @@ mod on_disk {
     };
     use proto_model::Batch;
 
-    use super::{EmbeddedStore, Setup, options};
+    use super::{EmbeddedStore, RequiredStoreSetup, options};
 
     /// A store and its directory, which goes when the store does.
     struct OnDisk {
@@ -63,7 +63,7 @@ mod on_disk {
         }
     }
 
-    async fn make(setup: Setup) -> OnDisk {
+    async fn make(setup: RequiredStoreSetup) -> OnDisk {
         let directory = tempfile::tempdir().expect("a directory");
         // Short journals, so that the suite also runs while snapshots are written.
         let disk = JournalSettings {

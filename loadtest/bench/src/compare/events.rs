@@ -7,8 +7,8 @@ use loadtest_testbed::{LIMIT, Signal};
 use tokio::time::timeout;
 
 use crate::measure::BenchmarkSubject;
-use crate::publishers::{MessageMix, PROMPT_BLOCKS, PreparedFleet, PublisherFleet};
-use crate::store::{Deployment, ScorerView};
+use crate::publishers::{MessageMix, PROMPT_BLOCKS, PreparedFleetMessages, PublisherFleet};
+use crate::store::{Deployment, ScorerProbeClient};
 
 const ENGINES: usize = 32;
 
@@ -18,19 +18,19 @@ const SLICE_BLOCK_EVENTS: u64 = 16_384;
 pub(super) struct KvEventWorkload {
     kvatlas: Deployment,
     fleet: PublisherFleet,
-    scorer: ScorerView,
+    scorer: ScorerProbeClient,
 }
 
 impl KvEventWorkload {
-    pub(super) fn prepare(memberships: usize) -> Result<PreparedFleet> {
+    pub(super) fn prepare(memberships: usize) -> Result<PreparedFleetMessages> {
         let prompts_held = memberships.div_ceil(ENGINES * PROMPT_BLOCKS);
-        PreparedFleet::new(0..ENGINES, prompts_held, MessageMix::DEFAULT)
+        PreparedFleetMessages::new(0..ENGINES, prompts_held, MessageMix::DEFAULT)
     }
 
-    pub(super) async fn start(binary: &Path, fleet: &PreparedFleet) -> Result<Self> {
+    pub(super) async fn start(binary: &Path, fleet: &PreparedFleetMessages) -> Result<Self> {
         let kvatlas = Deployment::standalone(binary).await?;
         let mut fleet = fleet.connect(&kvatlas.events).await?;
-        let mut scorer = ScorerView::connect(kvatlas.grpc, None).await?;
+        let mut scorer = ScorerProbeClient::connect(kvatlas.grpc, None).await?;
 
         fleet.fill().await?;
         scorer.caught_up(&fleet).await?;

@@ -15,7 +15,7 @@ use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{StatsRequest, StatsResponse};
 use serde_json::json;
 
-use self::deltas::DeltaSource;
+use self::deltas::DeltaGenerator;
 use self::store::ScriptedStore;
 use crate::measure::BenchmarkSubject;
 
@@ -29,7 +29,7 @@ pub(super) struct ScorerEventWorkload {
     scorer: Server,
     index: IndexClient<GrpcChannel>,
     store: ScriptedStore,
-    source: DeltaSource,
+    source: DeltaGenerator,
 }
 
 impl ScorerEventWorkload {
@@ -47,7 +47,7 @@ impl ScorerEventWorkload {
         scorer.start().await?;
         let channel = grpc::connect(scorer.address(Port::Grpc), None).await?;
 
-        let mut source = DeltaSource::new(memberships, shape)?;
+        let mut source = DeltaGenerator::new(memberships, shape)?;
         store.send(source.announcements()).await?;
         while !source.is_full() {
             store.send(source.next_revision()).await?;

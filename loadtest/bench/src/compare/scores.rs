@@ -9,20 +9,22 @@ use loadtest_testbed::eventually;
 
 use crate::measure::BenchmarkSubject;
 use crate::publishers::MODEL;
-use crate::score::{Caller, ContextPlacement, Requests, TestPrompt, matched_tokens, tokens};
+use crate::score::{
+    ContextPlacement, Requests, ScoreGrpcConnection, TestPrompt, matched_tokens, tokens,
+};
 use crate::store::Deployment;
 
 const ENGINES: usize = 64;
 const PROMPT_TOKENS: usize = 7_200;
 const SLICE_CALLS: u64 = 16;
 
-pub(super) struct ScoreInputs {
+pub(super) struct PreparedScoreWorkload {
     messages: Vec<(usize, Bytes)>,
     prompts: Vec<TestPrompt>,
     requests: Requests,
 }
 
-impl ScoreInputs {
+impl PreparedScoreWorkload {
     pub(super) fn new(memberships: usize) -> Result<Self> {
         let placement = ContextPlacement::new(ENGINES, memberships, PROMPT_TOKENS);
         let prompts = placement.asked();
@@ -37,14 +39,14 @@ impl ScoreInputs {
 
 pub(super) struct ScoreCallWorkload<'a> {
     kvatlas: Deployment,
-    caller: Caller,
-    inputs: &'a ScoreInputs,
+    caller: ScoreGrpcConnection,
+    inputs: &'a PreparedScoreWorkload,
     right_answers: usize,
     _feeds: Vec<LosslessPublisher>,
 }
 
 impl<'a> ScoreCallWorkload<'a> {
-    pub(super) async fn start(binary: &Path, inputs: &'a ScoreInputs) -> Result<Self> {
+    pub(super) async fn start(binary: &Path, inputs: &'a PreparedScoreWorkload) -> Result<Self> {
         let kvatlas = Deployment::standalone(binary).await?;
 
         let mut feeds = Vec::new();
@@ -56,7 +58,7 @@ impl<'a> ScoreCallWorkload<'a> {
         }
 
         let mut scores = Self {
-            caller: Caller::connect(kvatlas.grpc, None).await?,
+            caller: ScoreGrpcConnection::connect(kvatlas.grpc, None).await?,
             kvatlas,
             inputs,
             right_answers: 0,

@@ -10,11 +10,11 @@ use super::chunks::StreamChunkWorkload;
 use super::events::KvEventWorkload;
 use super::round::{ComparisonRound, OldAndNewCosts};
 use super::scorer_events::{PromptShape, ScorerEventWorkload};
-use super::scores::{ScoreCallWorkload, ScoreInputs};
+use super::scores::{PreparedScoreWorkload, ScoreCallWorkload};
 use super::traffic::{ChatTrafficShape, PromptPattern};
 use crate::gateway::EchoEngine;
 use crate::gateway::command::world::echoes;
-use crate::publishers::PreparedFleet;
+use crate::publishers::PreparedFleetMessages;
 
 const PROMPT_WORDS: usize = 2_000;
 const SHORT_PROMPT_WORDS: usize = 500;
@@ -38,9 +38,9 @@ pub(super) enum Workload {
 }
 
 pub(super) enum PreparedWorkload {
-    Events(PreparedFleet),
+    Events(PreparedFleetMessages),
     ScorerEvents(usize, PromptShape),
-    Scores(ScoreInputs),
+    Scores(PreparedScoreWorkload),
     Chats(ChatTrafficShape),
     Chunks,
     LargePool(Vec<EchoEngine>),
@@ -54,7 +54,7 @@ impl Workload {
         Ok(match self {
             Self::Event => PreparedWorkload::Events(KvEventWorkload::prepare(memberships)?),
             Self::ScorerEvent => PreparedWorkload::ScorerEvents(memberships, args.shape),
-            Self::Score => PreparedWorkload::Scores(ScoreInputs::new(memberships)?),
+            Self::Score => PreparedWorkload::Scores(PreparedScoreWorkload::new(memberships)?),
             Self::NewPrompt => PreparedWorkload::Chats(ChatTrafficShape::one_at_a_time(
                 PromptPattern::New,
                 PROMPT_WORDS,

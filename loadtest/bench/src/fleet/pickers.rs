@@ -20,15 +20,15 @@ use std::time::Duration;
 use common_live::LiveViewHub;
 use router_decision::{Decider, ModelScalingSignal, PickerSettings, Scorers};
 use router_discovery::Strategy;
-use router_monitor::{EngineLoad, Engines};
+use router_monitor::{EngineMetricsSample, Engines};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::pool::Pool;
-use self::request::{DecidedRequest, InFlight};
-use self::scorer::{Call, SimulatedScorer};
+use self::request::{DecidedRequest, InFlightRequestObservers};
+use self::scorer::{QueuedScorerCall, SimulatedScorer};
 
 pub(super) use self::pool::MODEL;
 pub(super) use self::relay::RelayOptions;
@@ -49,7 +49,7 @@ const CALLS_MAX: usize = 64;
 
 /// How the router is deployed. Engines and pickers are numbered through all clusters.
 #[derive(Debug, Clone)]
-pub(super) struct Topology {
+pub(super) struct RouterDeploymentSetup {
     pub(super) clusters: usize,
     /// Makes the clusters each other's peers.
     pub(super) peer_round_trip: Option<Duration>,
@@ -71,7 +71,7 @@ pub(super) struct Topology {
 }
 
 pub(super) struct Pickers {
-    topology: Topology,
+    topology: RouterDeploymentSetup,
     /// By cluster.
     pools: Vec<Pool>,
     deciders: Arc<[Arc<Decider>]>,
@@ -84,14 +84,14 @@ pub(super) struct Pickers {
 
 /// The requests that the pickers have, by their numbers.
 struct RequestsAtPickers {
-    calls: mpsc::Receiver<Call>,
+    calls: mpsc::Receiver<QueuedScorerCall>,
     deciding: JoinSet<DecidedRequest>,
     undecided: HashMap<usize, AbortHandle>,
     decisions: VecDeque<(usize, Decision)>,
-    in_flight: HashMap<usize, InFlight>,
+    in_flight: HashMap<usize, InFlightRequestObservers>,
 }
 
-impl Topology {
+impl RouterDeploymentSetup {
     /// One cluster with default settings.
     pub(super) fn new(engines: usize, pickers: usize, seed: u64) -> Self {
         Self {
@@ -112,7 +112,7 @@ impl Topology {
 }
 
 impl Pickers {
-    pub(super) fn start(topology: Topology) -> Self {
+    pub(super) fn start(topology: RouterDeploymentSetup) -> Self {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O needs nothing of the system");
@@ -216,7 +216,7 @@ impl Pickers {
 
     /// Takes an engine's metrics. One picker reads them, and the others get its samples by the live view.
     /// All pickers read a new engine, and all engines if the live view is unreliable.
-    pub(super) fn sampled(&self, engine: usize, mut sample: EngineLoad) {
+    pub(super) fn sampled(&self, engine: usize, mut sample: EngineMetricsSample) {
         let _context = self.runtime.enter();
         sample.sampled_at = Instant::now();
 
@@ -301,10 +301,10 @@ impl RequestsAtPickers {
 }
 
 fn start_cluster(
-    topology: &Topology,
+    topology: &RouterDeploymentSetup,
     cluster: usize,
     pool: &Pool,
-    calls: &mpsc::Sender<Call>,
+    calls: &mpsc::Sender<QueuedScorerCall>,
 ) -> Vec<Arc<Decider>> {
     let settings = &topology.settings;
     let has_live_view = topology.pickers > 1 && topology.news.loss < 1.0;

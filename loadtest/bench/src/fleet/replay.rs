@@ -9,7 +9,7 @@ use self::setup::ReplaySetup;
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, Role};
 use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination};
-use crate::fleet::results::figures::{Figures, ReplayedRequestResult};
+use crate::fleet::results::figures::{ReplayStatistics, ReplayedRequestResult};
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
 use crate::fleet::traffic::trace::{Request, Trace};
 
@@ -29,14 +29,14 @@ pub(crate) fn replay<'a>(
     trace: &'a Trace,
     setup: &'a ReplaySetup,
     router: &mut dyn Router<'a>,
-) -> Figures {
+) -> ReplayStatistics {
     let transfers = match setup.engine.cpu_tokens {
         0 => Transfers::default(),
         tokens => Transfers::new(TransferHardware::with_tiers(tokens), setup.engines),
     };
     let mut replay = Replay::new(trace, setup, transfers);
     replay.run_until(f64::INFINITY, router);
-    Figures::with_objective(&replay.records(), setup.pickers.ttft_objective)
+    ReplayStatistics::with_objective(&replay.records(), setup.pickers.ttft_objective)
 }
 
 pub(crate) struct Replay<'a> {

@@ -18,7 +18,7 @@ use crate::fleet::pickers::{Decision, Destination, RelayOptions};
 use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::compare::{ours, theirs};
-use crate::fleet::routers::rivals::Rival;
+use crate::fleet::routers::rivals::RivalRoutingPolicy;
 use crate::fleet::routers::router::{Arrival, Router};
 use crate::fleet::studies::own_trace::own_load;
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder};
@@ -193,7 +193,7 @@ fn p90_ttft_of_short_prompts_is_at_most_10_percent_above_round_robin() {
 
     let setup = setup(EngineModel::Base, 307_328, 36.0);
     let ours = ours(&trace, &setup, &[1]);
-    let in_turn = theirs(Rival::RoundRobin, &trace, &setup, &[1]);
+    let in_turn = theirs(RivalRoutingPolicy::RoundRobin, &trace, &setup, &[1]);
     assert!(
         ours.ttft_p90 < 1.1 * in_turn.ttft_p90,
         "{ours:?} {in_turn:?}"
@@ -315,7 +315,7 @@ fn hit_rate_of_every_rival_but_round_robin_is_above_30_percent() {
         let theirs = theirs(rival, &trace, &setup, &[1]);
         assert_eq!(
             theirs.hit_rate > 0.3,
-            rival != Rival::RoundRobin,
+            rival != RivalRoutingPolicy::RoundRobin,
             "{rival:?} {theirs:?}"
         );
     }
@@ -326,8 +326,8 @@ fn agents_near_saturation() -> (Trace, ReplaySetup) {
     (trace, setup(EngineModel::Base, 160_000, 14.0))
 }
 
-fn one_rival_per_policy() -> Vec<Rival> {
-    let mut rivals = Rival::SETTINGS.to_vec();
+fn one_rival_per_policy() -> Vec<RivalRoutingPolicy> {
+    let mut rivals = RivalRoutingPolicy::SETTINGS.to_vec();
     rivals.dedup_by_key(|rival| rival.name());
     rivals
 }

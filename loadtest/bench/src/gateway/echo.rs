@@ -43,7 +43,7 @@ const CACHED_TOKENS: u32 = 4;
 #[derive(Debug)]
 pub struct EchoEngine {
     address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<SharedEchoEngine>,
     _accepting: JoinSet<()>,
 }
 
@@ -59,7 +59,7 @@ pub struct RequestAtEngine {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SharedEchoEngine {
     name: String,
     remembers: bool,
     seen: Mutex<VecDeque<RequestAtEngine>>,
@@ -95,10 +95,10 @@ impl EchoEngine {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("engine on {address}"))?;
         let address = listener.local_addr()?;
-        let state = Arc::new(State {
+        let state = Arc::new(SharedEchoEngine {
             name: name.to_owned(),
             remembers,
-            ..State::default()
+            ..SharedEchoEngine::default()
         });
         let shared = Arc::clone(&state);
         let answer = move |request| answer(request, Arc::clone(&shared));
@@ -189,7 +189,10 @@ pub(crate) async fn serve<A>(
     }
 }
 
-async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Response<Body>, Failure> {
+async fn answer(
+    request: Request<Incoming>,
+    state: Arc<SharedEchoEngine>,
+) -> Result<Response<Body>, Failure> {
     if request.uri().path() == "/metrics" {
         return Ok(Response::new(full(state.metrics())));
     }
@@ -234,7 +237,7 @@ async fn answer(request: Request<Incoming>, state: Arc<State>) -> Result<Respons
     }
 }
 
-impl State {
+impl SharedEchoEngine {
     fn remember(&self, request: RequestAtEngine) {
         let mut seen = lock(&self.seen);
         if seen.len() == REMEMBERED {

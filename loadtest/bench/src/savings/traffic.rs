@@ -21,7 +21,7 @@ const USERS: u64 = 16;
 const WORDS: &str = "the of and to in is that for with as cache block engine request token index \
     prefix router question answer 17 2048 getValue(x) foo_bar zebra quickly international a";
 
-pub(super) struct Traffic {
+pub(super) struct ChatRequestSender {
     /// They get requests in turn.
     targets: Vec<SocketAddr>,
     sent: AtomicUsize,
@@ -36,12 +36,12 @@ struct Conversation {
 }
 
 struct User {
-    traffic: Arc<Traffic>,
+    traffic: Arc<ChatRequestSender>,
     random: SmallRng,
     requests: Vec<(String, Causes)>,
 }
 
-impl Traffic {
+impl ChatRequestSender {
     /// Returns each request's id and its true causes.
     pub(super) async fn run(
         targets: Vec<SocketAddr>,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use loadtest_testbed::{Credentials, Port, Server};
 
-use super::client::{Caller, Requests, query};
+use super::client::{Requests, ScoreGrpcConnection, query};
 use crate::gateway::Client;
 use crate::measure::BenchmarkSubject;
 
@@ -31,7 +31,7 @@ pub(super) enum Api {
 }
 
 enum Connection {
-    Score(Caller),
+    Score(ScoreGrpcConnection),
     Http(Client, &'static str),
 }
 
@@ -47,9 +47,9 @@ impl ClosedLoopCallers {
         let mut connections = Vec::new();
         for _ in 0..callers {
             connections.push(match api {
-                Api::Score(port) => {
-                    Connection::Score(Caller::connect(server.address(port), credentials).await?)
-                }
+                Api::Score(port) => Connection::Score(
+                    ScoreGrpcConnection::connect(server.address(port), credentials).await?,
+                ),
                 Api::Http(port, path) => {
                     Connection::Http(Client::connect(server.address(port)).await?, path)
                 }

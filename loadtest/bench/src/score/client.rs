@@ -72,9 +72,9 @@ pub(super) fn by_hashes(tokens: &[u32]) -> Value {
 }
 
 /// One connection to a Score service.
-pub(crate) struct Caller(Grpc<GrpcChannel>);
+pub(crate) struct ScoreGrpcConnection(Grpc<GrpcChannel>);
 
-impl Caller {
+impl ScoreGrpcConnection {
     pub(crate) async fn connect(
         address: SocketAddr,
         credentials: Option<&Credentials>,
@@ -148,7 +148,7 @@ pub(super) async fn verify(kvatlas: &Deployment, prompts: &[TestPrompt]) -> Resu
     let credentials = kvatlas.credentials.as_ref();
 
     let started = Instant::now();
-    let mut caller = Caller::connect(scorer.address(Port::Grpc), credentials).await?;
+    let mut caller = ScoreGrpcConnection::connect(scorer.address(Port::Grpc), credentials).await?;
     for requests in [tokens(prompts), dense(prompts)] {
         for (prompt, encoded) in prompts.iter().zip(requests.iter()) {
             loop {

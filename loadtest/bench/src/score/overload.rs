@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::{Certificates, Cgroup, Port, Role, Server, Testbed, raft_store, start_all};
 use serde_json::json;
 
-use self::callers::{Callers, Target};
+use self::callers::{ScoreConnectionPool, Target};
 use self::load::{CallOutcomeCounts, Generator, MeasurementWindow};
 use self::requests::{PromptKind, RequestSource, Transport};
 use super::holders::SharedPrefixFleet;
@@ -210,7 +210,7 @@ async fn add_rows(
         let Some(requests) = RequestSource::new(target.transport, prompt, chats) else {
             continue;
         };
-        let series = OfferedLoadSeries {
+        let series = LoadSweepRunner {
             args,
             server,
             target,
@@ -239,17 +239,17 @@ async fn add_rows(
 }
 
 /// The rows of one server, transport and kind of prompt.
-struct OfferedLoadSeries<'a> {
+struct LoadSweepRunner<'a> {
     args: &'a Args,
     server: &'a Server,
     target: &'a Target,
     requests: Arc<RequestSource>,
 }
 
-impl OfferedLoadSeries<'_> {
+impl LoadSweepRunner<'_> {
     /// With new connections, once the server has worked off the calls of the last ones.
     async fn generator(&self) -> Result<Generator> {
-        let callers = Callers::new(self.target.clone(), Arc::clone(&self.requests));
+        let callers = ScoreConnectionPool::new(self.target.clone(), Arc::clone(&self.requests));
         Generator::when_answered(callers, self.server.id()?).await
     }
 

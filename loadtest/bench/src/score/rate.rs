@@ -21,11 +21,11 @@ use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
 use super::calls::{Api, ClosedLoopCallers};
-use super::client::{Caller, Requests, by_hashes, by_tokens};
+use super::client::{Requests, ScoreGrpcConnection, by_hashes, by_tokens};
 use super::holders::SharedPrefixFleet;
 use crate::Report;
 use crate::baseline::BaselineServer;
-use crate::chat_texts::ChatTexts;
+use crate::chat_texts::ChatTextGenerator;
 use crate::gateway::TOKENIZER;
 use crate::measure::{NamedSubject, measure, parse_seconds};
 use crate::publishers::MODEL;
@@ -273,7 +273,7 @@ impl ScoreCallFormat {
 impl PreparedChats {
     /// A scorer makes the tokens.
     pub(super) async fn new(tokenizer: &Path, bytes: usize, program: &Path) -> Result<Self> {
-        let texts = ChatTexts::read(bytes)?;
+        let texts = ChatTextGenerator::read(bytes)?;
         let kvatlas = start_kvatlas(tokenizer, program).await?;
         let mut random = SmallRng::seed_from_u64(1);
         let mut chats = Self {
@@ -291,7 +291,7 @@ impl PreparedChats {
             };
 
             let answer = eventually("the tokens of a chat", async || {
-                let mut caller = Caller::connect(kvatlas.grpc, None).await?;
+                let mut caller = ScoreGrpcConnection::connect(kvatlas.grpc, None).await?;
                 Ok(caller.score(request.encode_to_vec().into()).await.ok())
             });
             chats.tokens.push(answer.await?.token_ids);
@@ -326,7 +326,7 @@ impl PreparedChats {
 
     /// Checks the default answers over gRPC.
     async fn verify(&self, kvatlas: &Deployment, holders: &SharedPrefixFleet<'_>) -> Result<()> {
-        let mut caller = Caller::connect(kvatlas.grpc, None).await?;
+        let mut caller = ScoreGrpcConnection::connect(kvatlas.grpc, None).await?;
         for (name, form) in FORMS
             .into_iter()
             .filter(|(_, form)| matches!(form.api(), Api::Score(_)))

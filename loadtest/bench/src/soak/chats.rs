@@ -22,12 +22,12 @@ use tokio::task::JoinSet;
 
 use super::load::AchievedLoad;
 use crate::Report;
-use crate::chat_texts::ChatTexts;
+use crate::chat_texts::ChatTextGenerator;
 use crate::gateway::TOKENIZER;
 use crate::publishers::{MODEL, now_micros};
-use crate::quantiles::Quantiles;
-use crate::score::Caller;
-use crate::store::{Deployment, ScorerView};
+use crate::quantiles::SortedSamples;
+use crate::score::ScoreGrpcConnection;
+use crate::store::{Deployment, ScorerProbeClient};
 
 /// Calls a second of one caller, at most. It then rarely waits for its own last call.
 const CALLER_RATE: f64 = 4.0;
@@ -66,7 +66,7 @@ impl ChatArgs {
 
 pub(super) struct ChatCallers {
     tasks: JoinSet<Result<ChatCaller>>,
-    scorer: ScorerView,
+    scorer: ScorerProbeClient,
 }
 
 impl ChatCallers {
@@ -83,13 +83,17 @@ impl ChatCallers {
             return Ok(Self { tasks, scorer });
         }
 
-        let texts = Arc::new(ChatTexts::read(args.chat_bytes)?);
+        let texts = Arc::new(ChatTextGenerator::read(args.chat_bytes)?);
         let count = (f64::from(args.chats) / CALLER_RATE).ceil();
         let pause = Duration::from_secs_f64(count / f64::from(args.chats));
         let mut callers = Vec::new();
         for number in first_engine..first_engine + count as usize {
             callers.push(ChatCaller {
-                scorer: Caller::connect(deployment.grpc, deployment.credentials.as_ref()).await?,
+                scorer: ScoreGrpcConnection::connect(
+                    deployment.grpc,
+                    deployment.credentials.as_ref(),
+                )
+                .await?,
                 engine: ChatEngine {
                     feed: LosslessPublisher::connect(&deployment.events, number, MODEL).await?,
                     users: HashMap::new(),
@@ -110,7 +114,7 @@ impl ChatCallers {
     }
 
     /// On return, the index has no block of any chat. Adds the callers' part to `load`.
-    pub(super) async fn finish(self, load: &mut AchievedLoad) -> Result<ChatCalls> {
+    pub(super) async fn finish(self, load: &mut AchievedLoad) -> Result<ChatCallMeasurements> {
         let scorer = self.scorer;
         let mut calls = Vec::new();
 
@@ -126,13 +130,13 @@ impl ChatCallers {
             })
             .await?;
         }
-        Ok(ChatCalls(calls))
+        Ok(ChatCallMeasurements(calls))
     }
 }
 
-pub(super) struct ChatCalls(Vec<ChatCall>);
+pub(super) struct ChatCallMeasurements(Vec<ChatCallMeasurement>);
 
-struct ChatCall {
+struct ChatCallMeasurement {
     is_first_turn: bool,
     /// From the sending to the answer.
     latency: Duration,
@@ -144,7 +148,7 @@ struct ChatCall {
     matched_tokens: usize,
 }
 
-impl ChatCalls {
+impl ChatCallMeasurements {
     /// `cores` is what the scorer has used for queries. `None` if there was no call.
     pub(super) fn report(&self, time: Duration, cores: Option<f64>) -> Option<Report> {
         self.0.first()?;
@@ -163,15 +167,17 @@ impl ChatCalls {
         let mut report = Report::new("Score calls of chats", &columns);
 
         for (name, only_first) in [("all", None), ("first", Some(true)), ("later", Some(false))] {
-            let is_counted =
-                |call: &&ChatCall| only_first.is_none_or(|only| only == call.is_first_turn);
+            let is_counted = |call: &&ChatCallMeasurement| {
+                only_first.is_none_or(|only| only == call.is_first_turn)
+            };
             let calls: Vec<_> = self.0.iter().filter(is_counted).collect();
-            let sum =
-                |tokens: fn(&ChatCall) -> usize| calls.iter().copied().map(tokens).sum::<usize>();
+            let sum = |tokens: fn(&ChatCallMeasurement) -> usize| {
+                calls.iter().copied().map(tokens).sum::<usize>()
+            };
 
             let rate = calls.len() as f64 / time.as_secs_f64();
-            let quantiles = |time: fn(&ChatCall) -> Duration| {
-                Quantiles::of(calls.iter().map(|call| time(call).as_secs_f64()).collect())
+            let quantiles = |time: fn(&ChatCallMeasurement) -> Duration| {
+                SortedSamples::of(calls.iter().map(|call| time(call).as_secs_f64()).collect())
             };
             let latencies = quantiles(|call| call.latency);
             let backlogs = quantiles(|call| call.backlog);
@@ -203,11 +209,11 @@ impl ChatCalls {
 }
 
 struct ChatCaller {
-    scorer: Caller,
+    scorer: ScoreGrpcConnection,
     engine: ChatEngine,
-    texts: Arc<ChatTexts>,
+    texts: Arc<ChatTextGenerator>,
     random: SmallRng,
-    calls: Vec<ChatCall>,
+    calls: Vec<ChatCallMeasurement>,
     load: AchievedLoad,
 }
 
@@ -277,7 +283,7 @@ impl ChatCaller {
             .find(|row| row.address == self.engine.feed.address);
         let matched_tokens = own_score.map_or(0, |row| row.matched_tokens as usize);
         let held_tokens = self.engine.held_blocks(&hashes) * BLOCK_SIZE;
-        self.calls.push(ChatCall {
+        self.calls.push(ChatCallMeasurement {
             is_first_turn,
             latency,
             backlog,

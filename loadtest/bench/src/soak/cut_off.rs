@@ -13,12 +13,12 @@ use crate::store::Deployment;
 const SNAPSHOTS: &str = "kvatlas_store_client_watch_snapshots_total";
 const HISTORY_BYTES: &str = "kvatlas_store_history_bytes";
 
-pub(super) struct ScorerPartition {
+pub(super) struct ScorerCutOffPeriod {
     pub(super) time: Range<Instant>,
     snapshots_before: f64,
 }
 
-impl ScorerPartition {
+impl ScorerCutOffPeriod {
     /// Silences the scorer's link for `length`, in the middle of a run that begins now.
     pub(super) async fn schedule(
         deployment: &Deployment,

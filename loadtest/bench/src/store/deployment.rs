@@ -15,7 +15,7 @@ use loadtest_testbed::{
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::scorer::ScorerView;
+use super::scorer::ScorerProbeClient;
 use crate::usage::ProcessResourceUsage;
 
 /// How long a process may take to become ready or to exit.
@@ -55,19 +55,19 @@ pub(crate) struct Deployment {
     /// The settings that name the store to an ingestor or a scorer. `None` with a standalone.
     source: Option<Value>,
     /// Only with [`StoreUnderTest::RaftSingle`].
-    pub(crate) scorer_link: Option<ScorerLink>,
+    pub(crate) scorer_link: Option<ScorerToStoreProxy>,
     bed: Testbed,
 }
 
 /// The first scorer's only way to the store.
-pub(crate) struct ScorerLink {
+pub(crate) struct ScorerToStoreProxy {
     pub(crate) quality: watch::Sender<LinkQuality>,
     proxy: Proxy,
     /// Clients also try the address that a node advertises, so that address closes every connection.
     _advertised: Proxy,
 }
 
-impl ScorerLink {
+impl ScorerToStoreProxy {
     async fn start_with(node: &mut Server) -> Result<Self> {
         let target = node.address(Port::Listen);
         let (advertised_quality, current) = watch::channel(LinkQuality::Open);
@@ -103,7 +103,7 @@ impl Deployment {
         let (mut servers, source) = prepare_store(store, &bed).await?;
         let mut scorer_link = None;
         if store == StoreUnderTest::RaftSingle {
-            scorer_link = Some(ScorerLink::start_with(&mut servers[0]).await?);
+            scorer_link = Some(ScorerToStoreProxy::start_with(&mut servers[0]).await?);
         }
         start_all(&mut servers).await?;
 
@@ -149,8 +149,8 @@ impl Deployment {
     }
 
     /// Connects to the first scorer.
-    pub(crate) async fn view(&self) -> Result<ScorerView> {
-        ScorerView::connect(self.grpc, self.credentials.as_ref()).await
+    pub(crate) async fn view(&self) -> Result<ScorerProbeClient> {
+        ScorerProbeClient::connect(self.grpc, self.credentials.as_ref()).await
     }
 
     /// What each process uses, with its name.

@@ -25,12 +25,12 @@ const STUCK_LIMIT: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
-pub(crate) struct ScorerView {
+pub(crate) struct ScorerProbeClient {
     scorer: ScorerClient<GrpcChannel>,
     index: IndexClient<GrpcChannel>,
 }
 
-impl ScorerView {
+impl ScorerProbeClient {
     pub(crate) async fn connect(
         address: SocketAddr,
         credentials: Option<&Credentials>,

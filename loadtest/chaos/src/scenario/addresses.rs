@@ -6,10 +6,13 @@ use tokio::net::TcpListener;
 
 use super::ScenarioRng;
 use crate::links::NetworkParty;
-use crate::world::World;
+use crate::world::ChaosTestbed;
 
 /// Two or three nodes take each other's addresses. One of the old addresses may stay unused.
-pub(super) async fn reused_addresses(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn reused_addresses(
+    world: &mut ChaosTestbed,
+    dice: &mut ScenarioRng,
+) -> Result<()> {
     let mut moved = world.cluster.node_ids();
     dice.shuffle(&mut moved);
     moved.truncate(2 + dice.below(2));
@@ -29,7 +32,7 @@ pub(super) async fn reused_addresses(world: &mut World, dice: &mut ScenarioRng) 
 }
 
 /// All nodes, or the Redis, get addresses that nobody had. The old ones are silent for good.
-pub(super) async fn late_dns(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn late_dns(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
     let silent = TcpListener::bind(loopback(0)).await?;
     let port = silent.local_addr()?.port();
 
@@ -42,7 +45,7 @@ pub(super) async fn late_dns(world: &mut World, dice: &mut ScenarioRng) -> Resul
 /// A record has a node, and the port to which its old address leads. Each process has a DNS cache
 /// of its own, and these expire one by one.
 async fn restart_with_stale_dns(
-    world: &mut World,
+    world: &mut ChaosTestbed,
     dice: &mut ScenarioRng,
     records: &[(u64, u16)],
 ) -> Result<()> {

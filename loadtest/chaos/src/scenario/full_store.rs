@@ -18,7 +18,7 @@ use super::processes::restart_each;
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::client::Client;
 use crate::links::NetworkParty;
-use crate::world::World;
+use crate::world::ChaosTestbed;
 
 const MODEL: &str = "chaos-large";
 
@@ -35,7 +35,7 @@ const MESSAGES_IN_FLIGHT: u64 = 10;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
     world.recover().await?;
     restart_store(world, dice, true).await?;
 
@@ -51,7 +51,11 @@ pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()>
 }
 
 /// As on Kubernetes, another limit comes with a restart.
-async fn restart_store(world: &mut World, dice: &mut ScenarioRng, is_limited: bool) -> Result<()> {
+async fn restart_store(
+    world: &mut ChaosTestbed,
+    dice: &mut ScenarioRng,
+    is_limited: bool,
+) -> Result<()> {
     world.step(if is_limited {
         "limit the store's memory"
     } else {
@@ -87,7 +91,7 @@ struct LargeEngine {
 }
 
 impl LargeEngine {
-    async fn connect(world: &World) -> Result<Self> {
+    async fn connect(world: &ChaosTestbed) -> Result<Self> {
         // Runs share a store, which remembers the engines of earlier ones.
         static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(10_000);
 
@@ -99,7 +103,7 @@ impl LargeEngine {
         })
     }
 
-    async fn fill(&mut self, world: &mut World) -> Result<()> {
+    async fn fill(&mut self, world: &mut ChaosTestbed) -> Result<()> {
         let began = Instant::now();
         for first in (1..BLOCKS).step_by(MESSAGE_BLOCKS as usize) {
             let hashes = (first..first + MESSAGE_BLOCKS)
@@ -134,7 +138,7 @@ impl LargeEngine {
         self.feed.publish(message.into()).await
     }
 
-    async fn wait_for_index(&mut self, world: &mut World) -> Result<()> {
+    async fn wait_for_index(&mut self, world: &mut ChaosTestbed) -> Result<()> {
         let began = Instant::now();
         let limit = world.cluster.settings.settle_limit;
 

@@ -16,7 +16,7 @@ use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::client::Client;
 use crate::fleet::MODEL;
 use crate::member::ProcessUnderTest;
-use crate::world::World;
+use crate::world::ChaosTestbed;
 
 /// So little that the suite can overload the scorer from the same machine.
 const SCORER_CORES: f64 = 0.25;
@@ -39,7 +39,7 @@ const OVERLOAD_TIME: Duration = Duration::from_secs(8);
 /// From the end of a shortage until a scorer owes every answer again.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 
-pub(super) async fn cpu_limit(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn cpu_limit(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = any_member(world, dice)?;
     let cores = (1 + dice.below(3)) as f64 / 100.0;
     let member = world.cluster.member(chosen)?;
@@ -64,7 +64,10 @@ async fn lift_limit(member: &ProcessUnderTest) -> Result<()> {
 }
 
 /// The scorer must answer a part in time, refuse most of the rest, and stay ready.
-pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn overloaded_scorer(
+    world: &mut ChaosTestbed,
+    dice: &mut ScenarioRng,
+) -> Result<()> {
     // A scorer that catches up has less capacity than it will have later.
     world.recover().await?;
     let scorer = &world.cluster.scorers[dice.below(world.cluster.scorers.len())];
@@ -104,7 +107,7 @@ pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut ScenarioRng)
     lift_limit(&scorer.member).await
 }
 
-fn judge(world: &World, codes: &[Code]) -> Result<()> {
+fn judge(world: &ChaosTestbed, codes: &[Code]) -> Result<()> {
     let count = |wanted| codes.iter().filter(|&&code| code == wanted).count() as u64;
     let answered = count(Code::Ok);
     let refused = count(Code::ResourceExhausted);

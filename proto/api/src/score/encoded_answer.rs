@@ -34,7 +34,7 @@ pub struct EndpointScoreIdentity<'a> {
 
 /// On the wire, a [`ScoreResponse`].
 #[derive(Debug, Default)]
-pub struct EncodedAnswer {
+pub struct EncodedScoreResponse {
     rest: ScoreResponse,
     endpoint_scores: Vec<u8>,
     /// Buffers for the two parts of an endpoint's score.
@@ -42,7 +42,7 @@ pub struct EncodedAnswer {
     identity: Vec<u8>,
 }
 
-impl EncodedAnswer {
+impl EncodedScoreResponse {
     /// Has room for so many further endpoint scores.
     #[must_use]
     pub fn with_capacity(rest: ScoreResponse, endpoint_scores: usize) -> Self {
@@ -122,7 +122,7 @@ fn encode_number(field: u32, number: u64, bytes: &mut Vec<u8>) {
     }
 }
 
-impl From<ScoreResponse> for EncodedAnswer {
+impl From<ScoreResponse> for EncodedScoreResponse {
     fn from(rest: ScoreResponse) -> Self {
         Self {
             rest,
@@ -131,7 +131,7 @@ impl From<ScoreResponse> for EncodedAnswer {
     }
 }
 
-impl Message for EncodedAnswer {
+impl Message for EncodedScoreResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         self.rest.encode_raw(buf);
         buf.put_slice(&self.endpoint_scores);

@@ -9,7 +9,7 @@ use crate::v1::ScoreRequest;
 
 /// Only for the request of a call. As a field of another message it would stay empty.
 #[derive(Default)]
-pub struct EncodedRequest(Bytes);
+pub struct EncodedScoreRequest(Bytes);
 
 #[derive(Message)]
 struct OnlyRequestId {
@@ -17,7 +17,7 @@ struct OnlyRequestId {
     request_id: String,
 }
 
-impl EncodedRequest {
+impl EncodedScoreRequest {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.len()
@@ -38,7 +38,7 @@ fn malformed(error: DecodeError) -> Failure {
     Failure::new(FailureKind::InvalidArgument, error.to_string())
 }
 
-impl Message for EncodedRequest {
+impl Message for EncodedScoreRequest {
     fn merge(&mut self, mut buffer: impl Buf) -> Result<(), DecodeError> {
         self.0 = buffer.copy_to_bytes(buffer.remaining());
         Ok(())

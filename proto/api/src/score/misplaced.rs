@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 /// A field for a request body holds something that belongs in another field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("`{field}` takes the whole JSON body of {}, but has {seen}; {advice}", request_of(.field))]
-pub struct MisplacedInput {
+pub struct MisplacedInputError {
     pub field: &'static str,
     seen: &'static str,
     advice: &'static str,
@@ -21,7 +21,7 @@ struct PromptMembers {
     input: Option<IgnoredAny>,
 }
 
-impl MisplacedInput {
+impl MisplacedInputError {
     /// `None` if the body has another fault. Reads the whole body, so call it only after a failure.
     #[must_use]
     pub fn find(field: &'static str, body: &[u8]) -> Option<Self> {

@@ -195,7 +195,7 @@ impl From<Source> for v1::Source {
     }
 }
 
-fn source(value: i32) -> Result<Source, names::UnknownValue> {
+fn source(value: i32) -> Result<Source, names::UnknownEnumNumber> {
     use Source::{Confirmed, Estimated, Speculative};
     names::known::<_, v1::Source>("source", value, &[Confirmed, Speculative, Estimated])
 }

@@ -112,7 +112,7 @@ impl From<Refusal> for v1::Refusal {
     }
 }
 
-fn refusal(value: i32) -> Result<Refusal, names::UnknownValue> {
+fn refusal(value: i32) -> Result<Refusal, names::UnknownEnumNumber> {
     use Refusal::{BadSpace, TooManyPublishers, TooManyRoutes};
     let values = [TooManyPublishers, BadSpace, TooManyRoutes];
     names::known::<_, v1::Refusal>("refused", value, &values)

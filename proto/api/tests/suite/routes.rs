@@ -6,7 +6,7 @@ use proto_api::v1::score_request::Input as WireInput;
 use proto_api::v1::{self, RecordRouteRequest, RemoveEndpointRequest, RouteKind, ScoreRequest};
 use proto_api::{
     Estimation, Failure, FailureKind, InvalidQuery, InvalidRoute, RecordRoute, RemoveEndpoint,
-    RouteClaim, ScoreQuery, limits,
+    RouteKindWithLimit, ScoreQuery, limits,
 };
 use proto_model::{BlockKey, EndpointError, Rank};
 
@@ -36,7 +36,7 @@ fn record_route_request_parses() {
     assert_eq!(route.rank, Rank(3));
     assert_eq!(route.keys, [BlockKey(1), BlockKey(u64::MAX)]);
     let lifetime = Duration::from_secs(5);
-    assert_eq!(route.claim, RouteClaim::Speculative { lifetime });
+    assert_eq!(route.claim, RouteKindWithLimit::Speculative { lifetime });
 
     let estimated = record(|request| {
         request.cluster.clear();
@@ -45,7 +45,10 @@ fn record_route_request_parses() {
     });
     let estimated = estimated.expect("valid");
     assert_eq!(estimated.endpoint.cluster(), None);
-    assert_eq!(estimated.claim, RouteClaim::Estimated { capacity: 31_250 });
+    assert_eq!(
+        estimated.claim,
+        RouteKindWithLimit::Estimated { capacity: 31_250 }
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::pickle::{MemoizedText, PickleEncoder};
 use super::python::{HashSecret, PythonHasher};
 use super::sink::Value;
 use super::tuple::{BlockHashTuple, ExtraKeyEncoding, ParentHashEncoding, Text};
-use super::{EngineDigest, EngineExtras, HashAlgorithm, HashRules, HashRulesError};
+use super::{BlockHashExtras, EngineDigest, HashAlgorithm, HashRules, HashRulesError};
 use super::{LoraKey, LoraKeyError};
 use crate::{EngineHash, Lora, MultimodalKeyForm, TokenId};
 
@@ -78,28 +78,30 @@ impl EngineHasher {
     }
 
     #[must_use]
-    pub fn root(&self) -> EngineChain<'_> {
-        EngineChain::new(self, self.none_hash)
+    pub fn root(&self) -> EngineChainHasher<'_> {
+        EngineChainHasher::new(self, self.none_hash)
     }
 
     /// A chain that continues after a block known by its event's hash. `None` except for `builtin`
     /// and `sha256_cbor_64bit`: all others chain more bytes than events carry.
     #[must_use]
-    pub fn after_published(&self, parent: EngineHash) -> Option<EngineChain<'_>> {
+    pub fn after_published(&self, parent: EngineHash) -> Option<EngineChainHasher<'_>> {
         match self.rules.algorithm {
-            HashAlgorithm::Builtin | HashAlgorithm::Sha256Cbor64 => {
-                Some(EngineChain::new(self, EngineDigest::from_u64(parent.0)))
-            }
+            HashAlgorithm::Builtin | HashAlgorithm::Sha256Cbor64 => Some(EngineChainHasher::new(
+                self,
+                EngineDigest::from_u64(parent.0),
+            )),
             _ => None,
         }
     }
 
     /// A chain that continues after a block whose whole digest is known, from
-    /// [`EngineChain::digest`] or from an engine that publishes bytes. `None` if the digest's
+    /// [`EngineChainHasher::digest`] or from an engine that publishes bytes. `None` if the digest's
     /// length is wrong for the algorithm.
     #[must_use]
-    pub fn after_digest(&self, parent: EngineDigest) -> Option<EngineChain<'_>> {
-        (parent.as_bytes().len() == self.digest_length()).then(|| EngineChain::new(self, parent))
+    pub fn after_digest(&self, parent: EngineDigest) -> Option<EngineChainHasher<'_>> {
+        (parent.as_bytes().len() == self.digest_length())
+            .then(|| EngineChainHasher::new(self, parent))
     }
 
     /// Bytes in a block's digest.
@@ -116,7 +118,7 @@ impl EngineHasher {
         scratch: &mut EncodingBuffers,
         parent: &EngineDigest,
         tokens: &[TokenId],
-        extras: &EngineExtras<'_>,
+        extras: &BlockHashExtras<'_>,
     ) -> EngineDigest {
         let block = BlockHashTuple {
             parent_rule: self.parent_rule,
@@ -185,7 +187,7 @@ fn secret(rules: &HashRules) -> Result<HashSecret, HashRulesError> {
 ///
 /// Reuses its buffers: after the first block, pushing allocates nothing.
 #[derive(Debug, Clone)]
-pub struct EngineChain<'h> {
+pub struct EngineChainHasher<'h> {
     hasher: &'h EngineHasher,
     parent: EngineDigest,
     scratch: EncodingBuffers,
@@ -199,7 +201,7 @@ pub(super) struct EncodingBuffers {
     pub(super) open: Vec<u64>,
 }
 
-impl<'h> EngineChain<'h> {
+impl<'h> EngineChainHasher<'h> {
     pub(super) fn new(hasher: &'h EngineHasher, parent: EngineDigest) -> Self {
         Self {
             hasher,
@@ -209,7 +211,7 @@ impl<'h> EngineChain<'h> {
     }
 
     /// Adds one full block and returns its hash as events carry it.
-    pub fn push(&mut self, tokens: &[TokenId], extras: &EngineExtras<'_>) -> EngineHash {
+    pub fn push(&mut self, tokens: &[TokenId], extras: &BlockHashExtras<'_>) -> EngineHash {
         self.parent = self
             .hasher
             .block(&mut self.scratch, &self.parent, tokens, extras);
@@ -217,7 +219,7 @@ impl<'h> EngineChain<'h> {
     }
 
     /// What the chain would give for a block, without adding it.
-    pub fn peek(&mut self, tokens: &[TokenId], extras: &EngineExtras<'_>) -> EngineHash {
+    pub fn peek(&mut self, tokens: &[TokenId], extras: &BlockHashExtras<'_>) -> EngineHash {
         self.hasher
             .block(&mut self.scratch, &self.parent, tokens, extras)
             .hash()

@@ -6,7 +6,7 @@ use crate::{ExtraKeyRef, TokenId};
 
 /// What a block's hash depends on besides its parent and its tokens.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct EngineExtras<'a> {
+pub struct BlockHashExtras<'a> {
     /// The request's adapter; from [`EngineHasher::lora_key`](super::EngineHasher::lora_key).
     pub lora: Option<LoraKey<'a>>,
     /// Multimodal items, salt (first block only), prompt embeddings: in this order.
@@ -70,7 +70,7 @@ pub(super) struct BlockHashTuple<'a> {
     pub(super) parent: &'a EngineDigest,
     pub(super) tokens: &'a [TokenId],
     pub(super) key_rule: ExtraKeyEncoding,
-    pub(super) extras: &'a EngineExtras<'a>,
+    pub(super) extras: &'a BlockHashExtras<'a>,
 }
 
 impl Value for BlockHashTuple<'_> {
@@ -109,7 +109,7 @@ fn write_parent<S: PythonValueSink>(sink: &mut S, rule: ParentHashEncoding, pare
 fn write_extras<S: PythonValueSink>(
     sink: &mut S,
     rule: ExtraKeyEncoding,
-    extras: &EngineExtras<'_>,
+    extras: &BlockHashExtras<'_>,
 ) {
     let length = usize::from(extras.lora.is_some()) + extras.keys.len();
     if length == 0 {

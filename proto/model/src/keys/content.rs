@@ -119,11 +119,11 @@ pub fn opaque_local_hash(hash: EngineHash) -> LocalHash {
 /// The first value is the first block's local hash; each further one is
 /// XXH3-64 (seed 1337) over `previous value LE | local hash LE`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ContentChain {
+pub struct ContentChainHasher {
     parent: Option<u64>,
 }
 
-impl ContentChain {
+impl ContentChainHasher {
     #[must_use]
     pub fn root() -> Self {
         Self { parent: None }

@@ -62,9 +62,9 @@ pub struct PromptExtras {
 
 impl PromptExtras {
     #[must_use]
-    pub fn context(&self) -> PromptContext<'_> {
+    pub fn context(&self) -> PromptExtrasRef<'_> {
         let Self { lora, items, salt } = self;
-        PromptContext {
+        PromptExtrasRef {
             lora: lora.as_ref(),
             items,
             salt: salt.as_ref(),
@@ -80,7 +80,7 @@ impl PromptExtras {
 
 /// What a prompt's block hashes depend on, besides its tokens.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct PromptContext<'a> {
+pub struct PromptExtrasRef<'a> {
     pub lora: Option<&'a Lora>,
     /// Multimodal items, sorted by offset.
     pub items: &'a [MediaItem],
@@ -92,7 +92,7 @@ pub struct PromptContext<'a> {
     pub embeds: &'a [Vec<u8>],
 }
 
-impl<'a> PromptContext<'a> {
+impl<'a> PromptExtrasRef<'a> {
     pub(crate) fn effective_salt(&self) -> Option<&'a str> {
         self.salt
             .map(CacheSalt::expose)
@@ -234,7 +234,7 @@ impl fmt::Debug for ExtraKeyRef<'_> {
 /// them.
 #[derive(Debug)]
 pub(crate) struct ExtraKeyWalker<'a> {
-    context: PromptContext<'a>,
+    context: PromptExtrasRef<'a>,
     form: MultimodalKeyForm,
     block_size: u64,
     block: usize,
@@ -243,7 +243,7 @@ pub(crate) struct ExtraKeyWalker<'a> {
 
 impl<'a> ExtraKeyWalker<'a> {
     pub(crate) fn new(
-        context: &PromptContext<'a>,
+        context: &PromptExtrasRef<'a>,
         form: MultimodalKeyForm,
         block_size: u32,
     ) -> Self {
@@ -323,7 +323,7 @@ impl<'a> ExtraKeyWalker<'a> {
 /// prompt embeddings; the adapter left out. `block` counts from 0.
 #[must_use]
 pub fn block_extras(
-    context: &PromptContext<'_>,
+    context: &PromptExtrasRef<'_>,
     form: MultimodalKeyForm,
     block_size: u32,
     block: usize,

@@ -11,7 +11,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{BlockKey, ContentChain, EngineHash, KeySpace, LocalHash, Profile, Rules, Scope};
+use crate::{BlockKey, ContentChainHasher, EngineHash, KeySpace, LocalHash, Profile, Rules, Scope};
 
 /// Seed that keeps markers apart from blocks.
 pub(super) const MARKER_SEED: u64 = 0x6d61_726b_6572;
@@ -89,7 +89,7 @@ impl KeySpace {
         match self.profile {
             Profile::Content => {
                 let local = xxh3_64_with_seed(&group.to_le_bytes(), MARKER_SEED);
-                scope.key(ContentChain::after(value).push(LocalHash(local)))
+                scope.key(ContentChainHasher::after(value).push(LocalHash(local)))
             }
             Profile::Engine => scope.engine_key(marker_hash(group, EngineHash(value))),
         }

@@ -18,8 +18,8 @@ use super::extras::ExtraKeyWalker;
 use super::group::MARKER_SEED;
 use super::layout::lcm;
 use crate::{
-    BlockKey, CacheGroup, ContentChain, EngineHash, Extras, KeySpace, LocalHash, MultimodalKeyForm,
-    PromptContext, Scope, TokenId,
+    BlockKey, CacheGroup, ContentChainHasher, EngineHash, Extras, KeySpace, LocalHash,
+    MultimodalKeyForm, PromptExtrasRef, Scope, TokenId,
 };
 
 /// Stands for the inner key of a block that has none, because it ends with one of the index's blocks.
@@ -33,15 +33,15 @@ pub fn inner_marker_key(group: u16, key: BlockKey) -> BlockKey {
 
 /// A prompt, and its keys in the space of the index's blocks.
 #[derive(Clone, Copy)]
-pub struct InnerMarkerInput<'a> {
+pub struct PromptWithBlockKeys<'a> {
     pub tokens: &'a [TokenId],
-    pub context: &'a PromptContext<'a>,
+    pub context: &'a PromptExtrasRef<'a>,
     pub form: MultimodalKeyForm,
     pub block_scope: Scope,
     pub block_keys: &'a [BlockKey],
 }
 
-impl InnerMarkerInput<'_> {
+impl PromptWithBlockKeys<'_> {
     /// The inner keys of `blocks` in an inner space, as far as the prompt has them. The range must
     /// begin at a multiple of [`KeySpace::chain_length`].
     #[must_use]
@@ -62,14 +62,14 @@ impl InnerMarkerInput<'_> {
 
         let rest = self.tokens.get(blocks.start * size..).unwrap_or_default();
         let contents = rest.windows(size + usize::from(lookahead)).step_by(size);
-        let mut chain = ContentChain::root();
+        let mut chain = ContentChainHasher::root();
         let mut keys = Vec::new();
         for (index, tokens) in blocks.zip(contents) {
             if index > 0 && index.is_multiple_of(chain_length) {
                 let Some(key) = self.block_keys.get(index * size / anchor - 1) else {
                     break;
                 };
-                chain = ContentChain::after(self.block_scope.chain(*key));
+                chain = ContentChainHasher::after(self.block_scope.chain(*key));
             }
 
             walk.next_block(lookahead.into(), &mut extras);

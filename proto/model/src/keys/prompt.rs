@@ -2,10 +2,10 @@
 //! from an engine's KV events, or no lookup would match.
 
 use super::extras::ExtraKeyWalker;
-use crate::engine::{EngineChain, EngineExtras, EngineHasher, LoraKeyError, sglang};
+use crate::engine::{BlockHashExtras, EngineChainHasher, EngineHasher, LoraKeyError, sglang};
 use crate::{
-    BlockKey, ContentChain, EngineHash, ExtraKeyRef, Extras, KeySpace, LocalHash,
-    MultimodalKeyForm, PromptContext, TokenId, opaque_local_hash,
+    BlockKey, ContentChainHasher, EngineHash, ExtraKeyRef, Extras, KeySpace, LocalHash,
+    MultimodalKeyForm, PromptExtrasRef, TokenId, opaque_local_hash,
 };
 
 /// How much of a prompt has keys.
@@ -46,11 +46,11 @@ pub fn content_keys(
     form: MultimodalKeyForm,
     hidden: Option<&EngineHasher>,
     tokens: &[TokenId],
-    context: &PromptContext<'_>,
+    context: &PromptExtrasRef<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
     let blocks = full_blocks(space, tokens, out);
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let scope = space.scope();
 
     if context.is_plain() {
@@ -77,7 +77,7 @@ fn hidden_keys(
     space: &KeySpace,
     hasher: Option<&EngineHasher>,
     tokens: &[TokenId],
-    context: &PromptContext<'_>,
+    context: &PromptExtrasRef<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
     let mut engine = match hasher {
@@ -87,7 +87,7 @@ fn hidden_keys(
     // Whether a block has keys does not depend on their form.
     let mut walk = ExtraKeyWalker::new(context, MultimodalKeyForm::Identifier, space.block_size);
     let mut keys = Vec::new();
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let scope = space.scope();
 
     for (index, block) in full_blocks(space, tokens, out).enumerate() {
@@ -121,7 +121,7 @@ pub fn engine_keys(
     space: &KeySpace,
     hasher: &EngineHasher,
     tokens: &[TokenId],
-    context: &PromptContext<'_>,
+    context: &PromptExtrasRef<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
     // This call only prepares `out`. The walk cuts the blocks by the engine's own lookahead.
@@ -149,7 +149,7 @@ pub fn engine_keys(
 pub fn sglang_keys(
     space: &KeySpace,
     tokens: &[TokenId],
-    context: &PromptContext<'_>,
+    context: &PromptExtrasRef<'_>,
     out: &mut Vec<BlockKey>,
 ) -> Coverage {
     out.clear();
@@ -198,9 +198,9 @@ fn full_blocks<'a>(
 
 /// Hashes a prompt's blocks in order as the engine does.
 struct PromptBlockHasher<'a> {
-    chain: EngineChain<'a>,
+    chain: EngineChainHasher<'a>,
     lookahead: usize,
-    base: EngineExtras<'a>,
+    base: BlockHashExtras<'a>,
     extras: ExtraKeyWalker<'a>,
     keys: Vec<ExtraKeyRef<'a>>,
     block_size: usize,
@@ -213,15 +213,15 @@ impl<'a> PromptBlockHasher<'a> {
         hasher: &'a EngineHasher,
         space: &KeySpace,
         tokens: &'a [TokenId],
-        context: &PromptContext<'a>,
+        context: &PromptExtrasRef<'a>,
     ) -> Result<Self, LoraKeyError> {
         let lora = context.lora.map(|lora| hasher.lora_key(lora)).transpose()?;
         Ok(Self {
             chain: hasher.root(),
             lookahead: hasher.lookahead_tokens(),
-            base: EngineExtras {
+            base: BlockHashExtras {
                 lora,
-                ..EngineExtras::default()
+                ..BlockHashExtras::default()
             },
             extras: ExtraKeyWalker::new(context, hasher.item_form(), space.block_size),
             keys: Vec::new(),
@@ -240,7 +240,7 @@ impl<'a> PromptBlockHasher<'a> {
         let (block, rest) = self.rest.split_at(size);
         self.extras
             .next_block(self.lookahead as u64, &mut self.keys);
-        let extras = EngineExtras {
+        let extras = BlockHashExtras {
             keys: &self.keys,
             lookahead: &rest[..self.lookahead],
             ..self.base

@@ -8,7 +8,7 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::space::push_text;
-use crate::{BlockKey, CONTENT_SEED, CacheSalt, ContentChain, KEY_VERSION, LocalHash, Scope};
+use crate::{BlockKey, CONTENT_SEED, CacheSalt, ContentChainHasher, KEY_VERSION, LocalHash, Scope};
 
 /// The scope's first byte. Scopes of tokens have their profile there (0 or 1).
 const TEXT: u8 = 2;
@@ -19,7 +19,7 @@ const SALT: u8 = 2;
 
 /// What two texts must share before their keys may be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TextSpace<'a> {
+pub struct TextKeySpace<'a> {
     /// The base model's name as requests use it, aliases resolved.
     pub model: &'a str,
     pub lora: Option<&'a str>,
@@ -28,7 +28,7 @@ pub struct TextSpace<'a> {
     pub block_bytes: u32,
 }
 
-impl TextSpace<'_> {
+impl TextKeySpace<'_> {
     /// The number that separates this space's keys from every other's.
     ///
     /// XXH3-64 with seed [`KEY_VERSION`] over
@@ -67,7 +67,7 @@ impl TextSpace<'_> {
         }
 
         let scope = self.scope();
-        let mut chain = ContentChain::root();
+        let mut chain = ContentChainHasher::root();
         let blocks = text.chunks_exact(size).take(max_blocks);
         out.extend(blocks.map(|block| {
             let local = LocalHash(xxh3_64_with_seed(block, CONTENT_SEED));
@@ -81,14 +81,14 @@ mod tests {
     use super::*;
     use crate::{Extras, KeySpace, Profile};
 
-    fn keys(space: &TextSpace<'_>, text: &[u8]) -> Vec<BlockKey> {
+    fn keys(space: &TextKeySpace<'_>, text: &[u8]) -> Vec<BlockKey> {
         let mut keys = vec![BlockKey(0)];
         space.keys(text, usize::MAX, &mut keys);
         keys
     }
 
-    fn space(model: &str) -> TextSpace<'_> {
-        TextSpace {
+    fn space(model: &str) -> TextKeySpace<'_> {
+        TextKeySpace {
             model,
             lora: None,
             salt: None,
@@ -108,7 +108,7 @@ mod tests {
         space("m").keys(text, 1, &mut first);
         assert_eq!(first, all[..1]);
 
-        let none = TextSpace {
+        let none = TextKeySpace {
             block_bytes: 0,
             ..space("m")
         };
@@ -125,19 +125,19 @@ mod tests {
         let all = [
             space("m"),
             space("n"),
-            TextSpace {
+            TextKeySpace {
                 lora: Some("s"),
                 ..space("m")
             },
-            TextSpace {
+            TextKeySpace {
                 salt: Some(&salt),
                 ..space("m")
             },
-            TextSpace {
+            TextKeySpace {
                 salt: Some(&other),
                 ..space("m")
             },
-            TextSpace {
+            TextKeySpace {
                 block_bytes: 16,
                 ..space("m")
             },
@@ -158,7 +158,7 @@ mod tests {
         scopes.dedup();
         assert_eq!(scopes.len(), count);
 
-        let unsalted = TextSpace {
+        let unsalted = TextKeySpace {
             salt: Some(&empty),
             ..space("m")
         };

@@ -6,7 +6,7 @@
 use proto_model::engine::{EngineHasher, HashRules};
 use proto_model::{
     BlockKey, CacheSalt, Coverage, Extras, KEY_VERSION, KeySpace, LocalHash, Lora, MediaItem,
-    MultimodalKeyForm, Profile, PromptContext, block_extras, content_keys, engine_keys,
+    MultimodalKeyForm, Profile, PromptExtrasRef, block_extras, content_keys, engine_keys,
 };
 use serde::{Deserialize, Serialize};
 
@@ -125,7 +125,7 @@ impl Vector {
             id: Some(1),
             path: self.lora_path.clone(),
         });
-        let context = PromptContext {
+        let context = PromptExtrasRef {
             lora: lora.as_ref(),
             items: &items,
             salt: salt.as_ref(),
@@ -298,10 +298,10 @@ fn content_keys_match_independent_test_vector() {
         length: 2,
     }];
     let salt = CacheSalt::new("s".to_owned());
-    let context = PromptContext {
+    let context = PromptExtrasRef {
         items: &items,
         salt: Some(&salt),
-        ..PromptContext::default()
+        ..PromptExtrasRef::default()
     };
 
     let mut keys = Vec::new();

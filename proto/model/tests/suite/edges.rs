@@ -1,6 +1,6 @@
 //! Single cases at the edges: what is unknowable, secret, or not there yet.
 
-use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules, LoraKeyError};
+use proto_model::engine::{BlockHashExtras, EngineHasher, HashAlgorithm, HashRules, LoraKeyError};
 use proto_model::*;
 
 use crate::properties::*;
@@ -12,9 +12,9 @@ fn content_keys_stop_at_hidden_extras_without_a_hasher() {
         offset: 9,
         length: 2,
     }];
-    let context = PromptContext {
+    let context = PromptExtrasRef {
         items: &items,
-        ..PromptContext::default()
+        ..PromptExtrasRef::default()
     };
     let tokens: Vec<u32> = (0..20).collect();
     let prompt = Prompt {
@@ -50,7 +50,7 @@ fn content_keys_stop_at_hidden_extras_without_a_hasher() {
     );
     assert_eq!(coverage, Coverage::Complete);
 
-    let plain = PromptContext::default();
+    let plain = PromptExtrasRef::default();
     let coverage = content_keys(&space, form, None, &prompt.tokens, &plain, &mut keys);
     assert_eq!(
         (coverage, keys),
@@ -65,9 +65,9 @@ fn engine_keys_need_the_adapter_id_or_path_that_the_engine_hashes() {
         id: None,
         path: None,
     };
-    let context = PromptContext {
+    let context = PromptExtrasRef {
         lora: Some(&lora),
-        ..PromptContext::default()
+        ..PromptExtrasRef::default()
     };
     let tokens: Vec<u32> = (0..8).collect();
     let prompt = Prompt {
@@ -121,9 +121,9 @@ fn lookahead_tokens_are_hashed_and_required_for_a_key() {
         embeds: vec![],
     };
     let space = prompt.space(Profile::Engine, Extras::Published);
-    let context = PromptContext {
+    let context = PromptExtrasRef {
         items: &prompt.items,
-        ..PromptContext::default()
+        ..PromptExtrasRef::default()
     };
 
     let keys_of = |tokens: usize| {
@@ -143,7 +143,7 @@ fn lookahead_tokens_are_hashed_and_required_for_a_key() {
             offset,
         };
         let (start, end) = (block * 4, block * 4 + 4);
-        let extras = EngineExtras {
+        let extras = BlockHashExtras {
             lora: None,
             keys: &[key.borrowed()],
             lookahead: &prompt.tokens[end..end + 3],
@@ -173,15 +173,15 @@ fn event_extras_strip_only_the_adapter_name() {
 #[test]
 fn salts_are_never_printed() {
     let salt = CacheSalt::new("hunter2".to_owned());
-    let context = PromptContext {
+    let context = PromptExtrasRef {
         salt: Some(&salt),
-        ..PromptContext::default()
+        ..PromptExtrasRef::default()
     };
     let keys = block_extras(&context, MultimodalKeyForm::Identifier, 4, 0);
     let refs: Vec<_> = keys.iter().map(ExtraKey::borrowed).collect();
-    let extras = EngineExtras {
+    let extras = BlockHashExtras {
         keys: &refs,
-        ..EngineExtras::default()
+        ..BlockHashExtras::default()
     };
 
     for text in [

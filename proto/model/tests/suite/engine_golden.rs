@@ -1,8 +1,8 @@
 //! Every hash that vLLM's own functions gave, over versions and algorithms.
 
-use proto_model::engine::{EngineExtras, EngineHasher, EngineVersion, HashAlgorithm, HashRules};
+use proto_model::engine::{BlockHashExtras, EngineHasher, EngineVersion, HashAlgorithm, HashRules};
 use proto_model::{
-    CacheSalt, Coverage, ExtraKey, Extras, KeySpace, Lora, MediaItem, Profile, PromptContext,
+    CacheSalt, Coverage, ExtraKey, Extras, KeySpace, Lora, MediaItem, Profile, PromptExtrasRef,
     block_extras, engine_keys, event_extras,
 };
 use serde::Deserialize;
@@ -81,8 +81,8 @@ impl Prompt {
         }
     }
 
-    fn context(&self) -> PromptContext<'_> {
-        PromptContext {
+    fn context(&self) -> PromptExtrasRef<'_> {
+        PromptExtrasRef {
             lora: self.lora.as_ref(),
             items: &self.items,
             salt: self.salt.as_ref(),
@@ -143,7 +143,7 @@ fn engine_roots_and_digests_match_golden_file() {
                 index,
             );
             let keys: Vec<_> = extras.iter().map(ExtraKey::borrowed).collect();
-            let extras = EngineExtras {
+            let extras = BlockHashExtras {
                 lora,
                 keys: &keys,
                 lookahead: &[],

@@ -1,7 +1,7 @@
 //! Parents are found in a prompt by the hashes that Python computes with the engines' rules.
 
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
-use proto_model::linking::{HashScheme, LinkPrompt};
+use proto_model::linking::{HashScheme, PromptToLink};
 use proto_model::{
     Ancestry, BlockKey, CacheSalt, EngineHash, Extras, KeySpace, Lora, Profile, Publisher, Rank,
 };
@@ -22,8 +22,8 @@ fn space() -> KeySpace {
     }
 }
 
-fn plain(space: &KeySpace) -> LinkPrompt<'_> {
-    LinkPrompt {
+fn plain(space: &KeySpace) -> PromptToLink<'_> {
+    PromptToLink {
         space,
         tokens: &TOKENS,
         salt: None,
@@ -33,7 +33,7 @@ fn plain(space: &KeySpace) -> LinkPrompt<'_> {
     }
 }
 
-fn ask(prompt: LinkPrompt<'_>, parent: u64, key: Option<BlockKey>) -> Option<Ancestry> {
+fn ask(prompt: PromptToLink<'_>, parent: u64, key: Option<BlockKey>) -> Option<Ancestry> {
     let publisher = Publisher {
         endpoint: "10.0.0.1".parse().unwrap(),
         rank: Rank(0),
@@ -48,7 +48,7 @@ fn ask(prompt: LinkPrompt<'_>, parent: u64, key: Option<BlockKey>) -> Option<Anc
 }
 
 #[track_caller]
-fn assert_linked(prompt: LinkPrompt<'_>, parent: u64) {
+fn assert_linked(prompt: PromptToLink<'_>, parent: u64) {
     let answer = ask(prompt, parent, None).expect("an answer");
     assert_eq!(answer.keys, prompt.keys_only().keys);
     assert_eq!(answer.hashes[1..], [EngineHash(parent)]);
@@ -74,7 +74,7 @@ fn linking_recognizes_vllm_and_sglang_hashes_without_settings() {
 fn salts_and_adapters_are_recognized_in_every_form() {
     let base = space();
     let salt = CacheSalt::new("s".to_owned());
-    let salted = LinkPrompt {
+    let salted = PromptToLink {
         salt: Some(&salt),
         ..plain(&base)
     };
@@ -89,7 +89,7 @@ fn salts_and_adapters_are_recognized_in_every_form() {
         path: Some(path.to_owned()),
         ..Lora::named("a")
     });
-    let prompt = LinkPrompt {
+    let prompt = PromptToLink {
         space: &tuned,
         adapters: &adapters,
         ..salted
@@ -104,7 +104,7 @@ fn salts_and_adapters_are_recognized_in_every_form() {
     }
     assert_eq!(
         ask(
-            LinkPrompt {
+            PromptToLink {
                 adapters: &[],
                 ..prompt
             },
@@ -128,7 +128,7 @@ fn unknown_seed_confirms_keys_but_links_only_once_configured() {
     let rules = HashRules::new(HashAlgorithm::Sha256, Some("1234".to_owned()), None);
     let hasher = EngineHasher::new(rules).unwrap();
     assert_linked(
-        LinkPrompt {
+        PromptToLink {
             configured: Some(&hasher),
             ..prompt
         },

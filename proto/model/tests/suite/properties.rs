@@ -1,11 +1,11 @@
 //! What must hold for every prompt.
 
 use proptest::prelude::*;
-use proto_model::engine::{EngineDigest, EngineExtras, EngineHasher, HashAlgorithm, HashRules};
+use proto_model::engine::{BlockHashExtras, EngineDigest, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, ExtraKey, Extras, KeySpace, LocalHash, MediaItem,
-    MultimodalKeyForm, Profile, PromptContext, block_extras, content_keys, engine_keys,
-    opaque_local_hash,
+    BlockKey, CacheSalt, ContentChainHasher, Coverage, ExtraKey, Extras, KeySpace, LocalHash,
+    MediaItem, MultimodalKeyForm, Profile, PromptExtrasRef, block_extras, content_keys,
+    engine_keys, opaque_local_hash,
 };
 
 /// A prompt with all that its keys depend on.
@@ -22,10 +22,10 @@ impl Prompt {
     pub(crate) fn keys(
         &self,
         tokens: usize,
-        keys: impl Fn(&Self, &[u32], &PromptContext<'_>) -> Keys,
+        keys: impl Fn(&Self, &[u32], &PromptExtrasRef<'_>) -> Keys,
     ) -> Keys {
         let salt = self.salt.clone().map(CacheSalt::new);
-        let context = PromptContext {
+        let context = PromptExtrasRef {
             lora: None,
             items: &self.items,
             salt: salt.as_ref(),
@@ -51,7 +51,7 @@ pub(crate) fn hasher(algorithm: HashAlgorithm) -> EngineHasher {
     EngineHasher::new(HashRules::new(algorithm, Some("42".to_owned()), None)).unwrap()
 }
 
-pub(crate) fn content(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'_>) -> Keys {
+pub(crate) fn content(prompt: &Prompt, tokens: &[u32], context: &PromptExtrasRef<'_>) -> Keys {
     let mut keys = vec![BlockKey(7)];
     let space = prompt.space(Profile::Content, Extras::Published);
     let form = MultimodalKeyForm::IdentifierOffset;
@@ -60,7 +60,7 @@ pub(crate) fn content(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'
     keys
 }
 
-pub(crate) fn hidden(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'_>) -> Keys {
+pub(crate) fn hidden(prompt: &Prompt, tokens: &[u32], context: &PromptExtrasRef<'_>) -> Keys {
     let mut keys = Vec::new();
     let space = prompt.space(Profile::Content, Extras::Hidden);
     let hasher = hasher(HashAlgorithm::Sha256Cbor64);
@@ -70,7 +70,7 @@ pub(crate) fn hidden(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'_
     keys
 }
 
-pub(crate) fn engine(prompt: &Prompt, tokens: &[u32], context: &PromptContext<'_>) -> Keys {
+pub(crate) fn engine(prompt: &Prompt, tokens: &[u32], context: &PromptExtrasRef<'_>) -> Keys {
     let mut keys = vec![BlockKey(7)];
     let space = prompt.space(Profile::Engine, Extras::Published);
     let hasher = hasher(HashAlgorithm::XxhashCbor);
@@ -159,7 +159,7 @@ proptest! {
     #[test]
     fn content_keys_from_prompts_and_events_are_equal(prompt in prompts()) {
         let scope = prompt.space(Profile::Content, Extras::Hidden).scope();
-        let mut chain = ContentChain::root();
+        let mut chain = ContentChainHasher::root();
         let blocks = prompt.tokens.chunks_exact(prompt.block_size as usize).enumerate();
         let events: Keys = blocks
             .map(|(i, tokens)| LocalHash::of(tokens, &expected_extras(&prompt, i)))
@@ -171,7 +171,7 @@ proptest! {
     #[test]
     fn block_extras_match_naive_model(prompt in prompts(), block in 0_usize..12) {
         let salt = prompt.salt.clone().map(CacheSalt::new);
-        let context = PromptContext {
+        let context = PromptExtrasRef {
             items: &prompt.items,
             salt: salt.as_ref(),
             embeds: &prompt.embeds,
@@ -193,13 +193,13 @@ proptest! {
     fn content_keys_use_the_engine_hash_only_for_blocks_with_hidden_extra_keys(prompt in prompts()) {
         let hasher = hasher(HashAlgorithm::Sha256Cbor64);
         let scope = prompt.space(Profile::Content, Extras::Hidden).scope();
-        let (mut chain, mut engine, mut events) = (ContentChain::root(), hasher.root(), Vec::new());
+        let (mut chain, mut engine, mut events) = (ContentChainHasher::root(), hasher.root(), Vec::new());
         let blocks = prompt.tokens.chunks_exact(prompt.block_size as usize);
 
         for (index, tokens) in blocks.enumerate() {
             let own = expected_extras(&prompt, index);
             let keys: Vec<_> = own.iter().map(ExtraKey::borrowed).collect();
-            let hash = engine.push(tokens, &EngineExtras { keys: &keys, ..Default::default() });
+            let hash = engine.push(tokens, &BlockHashExtras { keys: &keys, ..Default::default() });
             let plain = own.is_empty();
             let local = if plain { LocalHash::of(tokens, &[]) } else { opaque_local_hash(hash) };
             events.push(scope.key(chain.push(local)));
@@ -212,7 +212,7 @@ proptest! {
     fn hash_chain_resumes_from_a_saved_digest(blocks in prop::collection::vec(any::<[u32; 4]>(), 2..6)) {
         for algorithm in HashAlgorithm::ALL {
             let hasher = hasher(algorithm);
-            let (mut whole, plain) = (hasher.root(), EngineExtras::default());
+            let (mut whole, plain) = (hasher.root(), BlockHashExtras::default());
             let mut digest = whole.digest();
 
             for block in &blocks {

@@ -4,12 +4,12 @@
 use std::collections::{HashMap, HashSet};
 
 use proto_model::engine::{
-    EngineDigest, EngineExtras, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
+    BlockHashExtras, EngineDigest, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
 };
-use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
+use proto_model::linking::{HashScheme, PromptKeysAndHashes, PromptToLink};
 use proto_model::{
-    BlockKey, CacheSalt, ContentChain, Coverage, EngineHash, ExtraKey, ExtraKeyRef, Extras,
-    KeySpace, LocalHash, Lora, MediaItem, Profile, PromptContext, content_keys, engine_keys,
+    BlockKey, CacheSalt, ContentChainHasher, Coverage, EngineHash, ExtraKey, ExtraKeyRef, Extras,
+    KeySpace, LocalHash, Lora, MediaItem, Profile, PromptExtrasRef, content_keys, engine_keys,
     event_extras, opaque_local_hash,
 };
 use serde_json::Value;
@@ -107,7 +107,7 @@ impl Recording {
                 if self.extras == Extras::Hidden && parent.is_none() {
                     let fits = |salt: &&&str| {
                         let keys = [ExtraKeyRef::Text(salt)];
-                        let extras = EngineExtras {
+                        let extras = BlockHashExtras {
                             lora,
                             keys: &keys,
                             lookahead: &[],
@@ -116,14 +116,14 @@ impl Recording {
                     };
                     keys.extend(salts.iter().find(fits).map(|salt| ExtraKeyRef::Text(salt)));
                 }
-                let extras = EngineExtras {
+                let extras = BlockHashExtras {
                     lora,
                     keys: &keys,
                     lookahead: &[],
                 };
                 let plain = chain.peek(
                     tokens,
-                    &EngineExtras {
+                    &BlockHashExtras {
                         lora,
                         ..Default::default()
                     },
@@ -160,9 +160,11 @@ impl Recording {
                 Extras::Hidden if !block.plain => opaque_local_hash(block.hash),
                 _ => LocalHash::of(block.tokens, block.extras),
             };
-            let mut chain = block.parent.map_or_else(ContentChain::root, |parent| {
-                ContentChain::after(chains[&parent])
-            });
+            let mut chain = block
+                .parent
+                .map_or_else(ContentChainHasher::root, |parent| {
+                    ContentChainHasher::after(chains[&parent])
+                });
             let value = chain.push(local);
             chains.insert(block.hash, value);
             let space = self.space(Profile::Content, event.lora_name.as_deref());
@@ -186,7 +188,7 @@ impl Recording {
     }
 
     /// Calls with each answered request's tokens and context.
-    fn prompts(&self, mut prompt: impl FnMut(&[u32], &PromptContext<'_>)) {
+    fn prompts(&self, mut prompt: impl FnMut(&[u32], &PromptExtrasRef<'_>)) {
         for request in self
             .requests
             .iter()
@@ -197,7 +199,7 @@ impl Recording {
             let tokens: Vec<u32> = tokens.map(token).collect();
             let salt = salt(request).map(|salt| CacheSalt::new(salt.to_owned()));
             let items = images(request["note"].as_str().unwrap_or_default(), &tokens);
-            let context = PromptContext {
+            let context = PromptExtrasRef {
                 lora: (request["body"]["model"] == "my-adapter").then_some(&self.lora),
                 items: &items,
                 salt: salt.as_ref(),
@@ -300,7 +302,7 @@ fn linking_gives_the_hashes_and_keys_of_the_events() {
         let keys = recording.content_keys();
         let hashes = recording.published_hashes();
         let is_published =
-            |chain: &PromptChain| chain.hashes.iter().all(|hash| hashes.contains(hash));
+            |chain: &PromptKeysAndHashes| chain.hashes.iter().all(|hash| hashes.contains(hash));
 
         // Settings only tell hidden salts apart. The scheme is found without them.
         let configured = (recording.extras == Extras::Hidden).then_some(&recording.hasher);
@@ -309,7 +311,7 @@ fn linking_gives_the_hashes_and_keys_of_the_events() {
             if tokens.len() < recording.block_size as usize {
                 return;
             }
-            let prompt = LinkPrompt {
+            let prompt = PromptToLink {
                 space: &recording.space(Profile::Content, context.lora.map(|lora| &*lora.name)),
                 tokens,
                 salt: context.salt,
@@ -341,7 +343,7 @@ fn linking_reproduces_recorded_eagle_block_hashes() {
 
     let mut blocks = 0;
     recording.prompts(|tokens, context| {
-        let prompt = LinkPrompt {
+        let prompt = PromptToLink {
             space: &recording.space(Profile::Content, None),
             tokens,
             salt: context.salt,

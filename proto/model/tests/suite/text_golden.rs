@@ -3,7 +3,7 @@
 //! The file changes only with a new format version. To write it anew, set
 //! `KVATLAS_WRITE_GOLDEN=1`; `proto/golden/check.py` recomputes it independently.
 
-use proto_model::{CacheSalt, TextSpace};
+use proto_model::{CacheSalt, TextKeySpace};
 use serde::{Deserialize, Serialize};
 
 /// One text and its keys.
@@ -40,7 +40,7 @@ impl Vector {
 
     fn computed(mut self) -> Self {
         let salt = self.salt.clone().map(CacheSalt::new);
-        let space = TextSpace {
+        let space = TextKeySpace {
             model: &self.model,
             lora: self.lora.as_deref(),
             salt: salt.as_ref(),

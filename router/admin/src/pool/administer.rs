@@ -12,7 +12,7 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{Request, StatusCode};
 use common_engine::Action;
 use common_server::access::Caller;
-use router_monitor::{Administered, Engine};
+use router_monitor::{AdminCallResults, Engine};
 use serde::{Deserialize, Serialize};
 
 use super::PoolAdmin;
@@ -43,7 +43,7 @@ pub(crate) async fn administer(
     State(admin): State<Arc<PoolAdmin>>,
     caller: Caller,
     Json(request): Json<EngineActionRequest>,
-) -> Result<Json<Administered>, HttpError> {
+) -> Result<Json<AdminCallResults>, HttpError> {
     authorize(&caller, &admin.operators)?;
 
     let change = match &request.action {

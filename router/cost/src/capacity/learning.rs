@@ -25,7 +25,7 @@ pub struct CapacityLearner {
     #[serde(skip)]
     mean_running: Option<f64>,
     /// The limit shows only under overload, so pickers pass it on.
-    batch: BatchLimit,
+    batch: BatchLimitEstimator,
 }
 
 impl CapacityLearner {
@@ -81,7 +81,7 @@ impl CapacityLearner {
 
     /// Takes the batch limit of another picker, if that picker has seen more.
     pub fn adopt(&mut self, other: &Self) {
-        let seen = |batch: &BatchLimit| (batch.largest, batch.evidence_steps);
+        let seen = |batch: &BatchLimitEstimator| (batch.largest, batch.evidence_steps);
         if seen(&other.batch) > seen(&self.batch) {
             self.batch = other.batch;
         }
@@ -92,7 +92,7 @@ impl CapacityLearner {
         load.decoding = self.decoding;
         load.capacity = EngineCapacity {
             largest_batch: self.batch.largest.saturating_mul(ranks),
-            is_batch_limited: self.batch.evidence_steps >= BatchLimit::BELIEVED_STEPS,
+            is_batch_limited: self.batch.evidence_steps >= BatchLimitEstimator::BELIEVED_STEPS,
             needs_probe: self.batch.needs_probe(),
             mean_running: self.mean_running.unwrap_or(0.0) as f32 * ranks as f32,
             request_seconds: self.stays.mean_seconds(),
@@ -124,7 +124,7 @@ impl CapacityLearner {
 /// The largest batch is the limit if a queue stands beside it for many decode steps, although the KV cache
 /// has room. A queue behind long prompts lasts for few steps, and comes with batches of any size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-struct BatchLimit {
+struct BatchLimitEstimator {
     largest: u32,
     /// The steps with a queue beside a nearly largest batch, less those beside a much smaller one.
     evidence_steps: f64,
@@ -133,7 +133,7 @@ struct BatchLimit {
     unconfirmed_seconds: f64,
 }
 
-impl BatchLimit {
+impl BatchLimitEstimator {
     const BELIEVED_STEPS: f64 = 32.0;
 
     /// From here on, only a larger batch disproves the limit.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::candidate::{Candidate, share_of_others};
-use crate::cost::{Cost, CostModel, mean};
+use crate::cost::{Cost, RequestCostModel, mean};
 use crate::load::InFlightLoad;
 use crate::policy::Policy;
 
@@ -47,7 +47,7 @@ impl Candidate {
 /// Lets a request leave only for an earlier first token, not for a smaller batch. A peer that is no
 /// sooner than an unsaturated local engine costs at least what the cheapest of those costs, plus the
 /// way.
-pub(crate) fn prefer_local(policy: &Policy, model: &CostModel<'_>, costs: &mut [Cost]) {
+pub(crate) fn prefer_local(policy: &Policy, model: &RequestCostModel<'_>, costs: &mut [Cost]) {
     let candidates = model.candidates;
     if candidates.iter().all(Candidate::is_local) {
         return;

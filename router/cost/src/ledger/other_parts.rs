@@ -6,7 +6,8 @@ use std::time::Instant;
 use hashbrown::{HashMap, HashSet};
 
 use super::{
-    EndpointRecords, IDLE_TTL, LedgerEntry, Placement, PrefillEnd, RequestLedger, RequestState,
+    IDLE_TTL, LedgerEntry, Placement, PrefillEndReason, RequestLedger, RequestState,
+    SentRequestsByPlacement,
 };
 use crate::SentRequests;
 
@@ -146,7 +147,7 @@ impl<E: Copy + Eq + Hash> OtherPickerRequests<E> {
 
     fn take_step(
         &mut self,
-        records: &mut EndpointRecords<E>,
+        records: &mut SentRequestsByPlacement<E>,
         step: RequestMilestone,
         state: &RequestState<E>,
         time: Instant,
@@ -183,7 +184,12 @@ impl<E: Copy + Eq + Hash> OtherPickerRequests<E> {
         }
     }
 
-    fn end_all_but(&mut self, kept: &HashSet<u64>, records: &mut EndpointRecords<E>, now: Instant) {
+    fn end_all_but(
+        &mut self,
+        kept: &HashSet<u64>,
+        records: &mut SentRequestsByPlacement<E>,
+        now: Instant,
+    ) {
         let ended = self
             .in_flight
             .extract_if(|number, _| !kept.contains(number));
@@ -192,7 +198,7 @@ impl<E: Copy + Eq + Hash> OtherPickerRequests<E> {
 
         for (number, mut entry) in ended {
             if entry.prefill.is_none() {
-                records.end_prefill(&mut entry, PrefillEnd::Refused, now);
+                records.end_prefill(&mut entry, PrefillEndReason::Refused, now);
             }
             records.end(&entry, now);
             self.interrupted.insert(number, entry);
@@ -202,7 +208,7 @@ impl<E: Copy + Eq + Hash> OtherPickerRequests<E> {
 
 /// Takes the conversation's earlier context away wherever the request's own picker has.
 fn resume_as_sender<E: Copy + Eq + Hash>(
-    records: &mut EndpointRecords<E>,
+    records: &mut SentRequestsByPlacement<E>,
     chosen: Placement<E>,
     state: &RequestState<E>,
 ) {

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::{LedgerEntry, Placement, PrefillEnd, RequestLedger, RequestState};
+use super::{LedgerEntry, Placement, PrefillEndReason, RequestLedger, RequestState};
 use crate::SentRequest;
 
 /// The ended requests that are kept. They tell a picker that joins which conversations may go on.
@@ -97,7 +97,7 @@ impl<E: Copy + Eq + Hash> RequestLedger<E> {
     }
 
     /// The request's prompt is no longer pending.
-    pub fn end_prefill(&mut self, number: u64, end: PrefillEnd, now: Instant) {
+    pub fn end_prefill(&mut self, number: u64, end: PrefillEndReason, now: Instant) {
         if let Some((state, entry)) = self.own.in_flight.get_mut(&number)
             && self.records.end_prefill(entry, end, now)
         {

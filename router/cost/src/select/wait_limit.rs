@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::SelectionError;
-use crate::cost::{Cost, CostModel};
+use crate::cost::{Cost, RequestCostModel};
 
 /// The longest wait that a request accepts.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -20,7 +20,7 @@ impl WaitLimit<'_> {
     /// Keeps `first` if it is in time, and otherwise takes the cheapest candidate that is.
     pub(super) fn choose(
         &self,
-        model: &CostModel<'_>,
+        model: &RequestCostModel<'_>,
         costs: &[Cost],
         first: usize,
     ) -> Result<usize, SelectionError> {
@@ -41,12 +41,12 @@ impl WaitLimit<'_> {
         })
     }
 
-    pub(super) fn excludes_all_local(&self, model: &CostModel<'_>, costs: &[Cost]) -> bool {
+    pub(super) fn excludes_all_local(&self, model: &RequestCostModel<'_>, costs: &[Cost]) -> bool {
         let mut local = (0..costs.len()).filter(|index| model.candidates[*index].is_local());
         local.all(|index| self.wait_seconds(model, index, &costs[index]) > self.seconds)
     }
 
-    fn wait_seconds(&self, model: &CostModel<'_>, index: usize, cost: &Cost) -> f64 {
+    fn wait_seconds(&self, model: &RequestCostModel<'_>, index: usize, cost: &Cost) -> f64 {
         let candidate = &model.candidates[index];
         if !candidate.is_local() {
             return cost.wait;

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 
 use super::{
-    ConversationHash, FoundContext, PreviousTurn, ResumedContext, SentRequest, SharedPrefix,
+    ConversationHash, FoundConversation, PreviousTurn, ResumedConversation, SentRequest,
+    SharedPrefix,
 };
 use crate::candidate::PrefixSharing;
 
@@ -44,7 +45,7 @@ const WEIGHING_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) type ContextId = (ConversationHash, u64);
 
 #[derive(Debug, Clone, Copy)]
-struct ConversationContext {
+struct LiveConversation {
     tokens: u32,
     shared: SharedPrefix,
     /// The chance that the conversation goes on.
@@ -65,7 +66,7 @@ struct SharedPrefixTotals {
     users: f64,
 }
 
-impl ConversationContext {
+impl LiveConversation {
     /// Whether a prompt may be the next turn. A much shorter one is a side request, such as for a title.
     fn may_grow_into(&self, prompt_tokens: u32) -> bool {
         self.tokens <= prompt_tokens.saturating_mul(2)
@@ -106,7 +107,7 @@ fn ids_of(conversation: ConversationHash) -> RangeInclusive<ContextId> {
 
 #[derive(Debug)]
 pub(crate) struct LiveConversations {
-    contexts: BTreeMap<ContextId, ConversationContext>,
+    contexts: BTreeMap<ContextId, LiveConversation>,
     /// The next contexts to forget, the oldest last. One that has been seen since is passed over.
     oldest: Vec<(Instant, ContextId)>,
     /// By hash. A prefix that is no longer used counts until the next weighing.
@@ -150,9 +151,9 @@ impl LiveConversations {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> FoundContext {
+    ) -> FoundConversation {
         let paused = self.replaced_by(conversation, prompt_tokens, now);
-        FoundContext {
+        FoundConversation {
             is_running: self.is_running(conversation),
             paused_tokens: paused.map(|(_, context)| context.own_tokens()),
         }
@@ -164,11 +165,11 @@ impl LiveConversations {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> ResumedContext {
+    ) -> ResumedConversation {
         let is_running = self.is_running(conversation);
 
         let Some((id, context)) = self.replaced_by(conversation, prompt_tokens, now) else {
-            return ResumedContext {
+            return ResumedConversation {
                 is_running,
                 replaced: None,
             };
@@ -180,7 +181,7 @@ impl LiveConversations {
             self.pause_seconds += (pause - self.pause_seconds) / self.pauses;
         }
         self.remove(id);
-        ResumedContext {
+        ResumedConversation {
             is_running,
             replaced: Some(context.as_previous_turn()),
         }
@@ -192,7 +193,7 @@ impl LiveConversations {
         prompt_tokens: u32,
     ) -> Option<PreviousTurn> {
         let context = self.continued_by(conversation, prompt_tokens);
-        context.map(ConversationContext::as_previous_turn)
+        context.map(LiveConversation::as_previous_turn)
     }
 
     /// What a cache must hold for a context to last until its next turn is computed: the context itself,
@@ -203,7 +204,7 @@ impl LiveConversations {
         };
 
         let is_newer =
-            |other: &&ConversationContext| !other.is_paused || other.seen_at >= kept.seen_at;
+            |other: &&LiveConversation| !other.is_paused || other.seen_at >= kept.seen_at;
         let newer = self.contexts.values().filter(is_newer);
         let own_tokens = newer.map(|context| u64::from(context.tokens - context.shared.tokens));
         own_tokens.sum::<u64>() + u64::from(kept.shared.tokens)
@@ -218,7 +219,7 @@ impl LiveConversations {
         &self,
         conversation: ConversationHash,
         prompt_tokens: u32,
-    ) -> Option<&ConversationContext> {
+    ) -> Option<&LiveConversation> {
         self.contexts
             .range(ids_of(conversation))
             .map(|(_, context)| context)
@@ -231,7 +232,7 @@ impl LiveConversations {
         conversation: ConversationHash,
         prompt_tokens: u32,
         now: Instant,
-    ) -> Option<(ContextId, ConversationContext)> {
+    ) -> Option<(ContextId, LiveConversation)> {
         self.contexts
             .range(ids_of(conversation))
             .filter(|(_, context)| context.is_paused && context.seen_at <= now)
@@ -262,13 +263,13 @@ impl LiveConversations {
                 self.list_oldest();
                 continue;
             };
-            let is_unchanged = |context: &ConversationContext| context.seen_at == seen_at;
+            let is_unchanged = |context: &LiveConversation| context.seen_at == seen_at;
             if self.contexts.get(&oldest).is_some_and(is_unchanged) {
                 self.remove(oldest);
             }
         }
 
-        let context = ConversationContext {
+        let context = LiveConversation {
             tokens: request.prompt_tokens,
             shared: SharedPrefix {
                 tokens: request.shared.tokens.min(request.prompt_tokens),
@@ -307,7 +308,7 @@ impl LiveConversations {
         // Another picker's update may come when the conversation's next turn has already begun.
         let ended = *context;
         let is_next_turn =
-            |other: &ConversationContext| other.begun_at > now && ended.may_grow_into(other.tokens);
+            |other: &LiveConversation| other.begun_at > now && ended.may_grow_into(other.tokens);
         let mut others = self.contexts.range(ids_of(id.0));
         if others.any(|(_, other)| is_next_turn(other)) {
             self.remove(id);
@@ -323,7 +324,7 @@ impl LiveConversations {
 
     /// Contexts that are more likely to be used again than not.
     pub(crate) fn likely(&self) -> u32 {
-        let is_likely = |context: &&ConversationContext| context.chance > 0.5;
+        let is_likely = |context: &&LiveConversation| context.chance > 0.5;
         self.contexts.values().filter(is_likely).count() as u32
     }
 
@@ -371,7 +372,7 @@ impl LiveConversations {
 /// Counts a context's shared prefix, and returns the live tokens that no other context had brought.
 fn add_prefix(
     prefixes: &mut HashMap<u64, SharedPrefixTotals>,
-    context: &ConversationContext,
+    context: &LiveConversation,
     users: f64,
 ) -> f64 {
     if context.shared.tokens == 0 {

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    AdapterId, AdapterState, Adapters, Candidate, ConversationHash, Load, Policy, Selection,
+    AdapterAvailability, AdapterId, Adapters, Candidate, ConversationHash, Load, Policy, Selection,
     SelectionReason, SelectionRequest, SentRequest, SentRequestId, SentRequests, select,
 };
 
@@ -249,7 +249,7 @@ fn live_tokens_count_a_conversation_once_and_add_its_side_requests() {
 
 #[test]
 fn adapters_that_were_just_sent_are_ready_and_take_their_slots() {
-    use AdapterState::{Absent, NoSlot, Ready};
+    use AdapterAvailability::{Absent, NoSlot, Ready};
     let mut fleet = Fleet::new(1);
     let adapters = [b"a", b"b", b"c"].map(|name| AdapterId::of(name));
     let ids = [0, 1].map(|at| {

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use router_cost::{
-    ConversationHash, EngineGroupDemand, EngineInGroup, Load, NewContext, OtherNewContexts,
-    PickerBacklog, Placement, Policy, PrefillEnd, RequestLedger, SentRequest, SharedPrefix,
-    WAIT_MAX,
+    CompetingAdmissions, ConversationHash, ConversationToAdmit, EngineGroupDemand, EngineInGroup,
+    Load, PickerBacklog, Placement, Policy, PrefillEndReason, RequestLedger, SentRequest,
+    SharedPrefix, WAIT_MAX,
 };
 
 const ENGINES: usize = 2;
@@ -13,7 +13,7 @@ const ENGINES: usize = 2;
 /// The prompt of an agent, which takes 9.2 s to compute. Two of them fill a cache.
 const CONTEXT: u32 = 50_000;
 
-const NEW_CONTEXT: NewContext = NewContext {
+const NEW_CONTEXT: ConversationToAdmit = ConversationToAdmit {
     prompt_tokens: CONTEXT,
     cached_tokens: 0,
     priority: 0,
@@ -91,11 +91,15 @@ impl Fleet {
         for (number, gap_ms) in numbers.into_iter().zip(gaps_ms) {
             self.now += Duration::from_millis(*gap_ms);
             let ledger = &mut self.ledger;
-            ledger.end_prefill(number, PrefillEnd::FirstToken, self.now);
+            ledger.end_prefill(number, PrefillEndReason::FirstToken, self.now);
         }
     }
 
-    fn new_context(&self, conversation: u64, request: NewContext) -> Option<NewContext> {
+    fn new_context(
+        &self,
+        conversation: u64,
+        request: ConversationToAdmit,
+    ) -> Option<ConversationToAdmit> {
         let engines = (0..ENGINES).map(|engine| (engine, Some(self.load)));
         self.ledger
             .new_context(engines, ConversationHash(conversation), request)
@@ -113,11 +117,11 @@ impl Fleet {
     }
 
     /// The whole seconds after which the new context passes, if nothing changes meanwhile.
-    fn wait_of(&mut self, new_context: NewContext) -> u64 {
+    fn wait_of(&mut self, new_context: ConversationToAdmit) -> u64 {
         let demand = self.demand();
         let passes = |seconds: &u64| {
             let waited = Duration::from_secs(*seconds);
-            new_context.may_pass(&demand, OtherNewContexts::default(), waited)
+            new_context.may_pass(&demand, CompetingAdmissions::default(), waited)
         };
         (0..=WAIT_MAX.as_secs()).find(passes).expect("it passes")
     }
@@ -131,7 +135,7 @@ impl Fleet {
 fn new_conversation_wait_depends_on_prompt_cost_and_priority() {
     let mut fleet = Fleet::crowded(2);
     let mut wait = |prompt_tokens, priority| {
-        fleet.wait_of(NewContext {
+        fleet.wait_of(ConversationToAdmit {
             prompt_tokens,
             priority,
             ..NEW_CONTEXT
@@ -155,7 +159,7 @@ fn new_conversation_does_not_wait_if_engines_keep_up_without_caches() {
 fn admission_hold_lasts_through_recovery_and_ends_if_it_saves_little() {
     let demand = Fleet::crowded(60).demand();
     let passes_after = |seconds| {
-        let others = OtherNewContexts {
+        let others = CompetingAdmissions {
             reserved_tokens: 0,
             held_for: Some(Duration::from_secs(seconds)),
         };
@@ -176,7 +180,7 @@ fn single_new_conversation_does_not_wait_for_cache_space() {
     fleet.run(4, 2, CONTEXT);
     assert_eq!(fleet.wait_of(NEW_CONTEXT), 0);
 
-    let one_before_it = OtherNewContexts {
+    let one_before_it = CompetingAdmissions {
         reserved_tokens: CONTEXT.into(),
         held_for: None,
     };
@@ -227,7 +231,7 @@ fn the_speed_of_an_engine_that_always_has_a_queue_is_learnt() {
     // Both prompts of a step get their first token at its end.
     fleet.stream(&[2_000, 0, 2_000, 0]);
 
-    let same_prompt = NewContext {
+    let same_prompt = ConversationToAdmit {
         prompt_tokens: 600,
         ..NEW_CONTEXT
     };
@@ -252,7 +256,7 @@ fn a_turn_continues_its_conversation_only_while_the_context_is_cached() {
     let mut fleet = Fleet::crowded(2);
     fleet.load.kv_tokens = 10 * CONTEXT;
     let is_continued = |conversation, cached_tokens| {
-        let turn = NewContext {
+        let turn = ConversationToAdmit {
             prompt_tokens: 2 * CONTEXT,
             cached_tokens,
             ..NEW_CONTEXT
@@ -270,7 +274,7 @@ fn cached_context_counts_as_evicted_behind_requests_that_overfill_the_cache() {
     // Without pauses, each context is still cached when its next turn comes.
     let mut fleet = Fleet::new();
     fleet.run(8, 40, CONTEXT);
-    let turn = NewContext {
+    let turn = ConversationToAdmit {
         cached_tokens: CONTEXT,
         ..NEW_CONTEXT
     };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 use router_cost::{
-    ConversationHash, InFlightLoad, Placement, Policy, PrefillEnd, RequestLedger, SentRequest,
+    ConversationHash, InFlightLoad, Placement, Policy, PrefillEndReason, RequestLedger, SentRequest,
 };
 
 const ENGINES: usize = 3;
@@ -76,15 +76,15 @@ enum Action {
         conversation: u64,
         tokens: u32,
     },
-    EndPrefill(usize, PrefillEnd),
+    EndPrefill(usize, PrefillEndReason),
     End(usize),
 }
 
 fn action() -> impl Strategy<Value = Action> {
     let ends = prop::sample::select(vec![
-        PrefillEnd::FirstToken,
-        PrefillEnd::Untimed,
-        PrefillEnd::Refused,
+        PrefillEndReason::FirstToken,
+        PrefillEndReason::Untimed,
+        PrefillEndReason::Refused,
     ]);
     prop_oneof![
         (0..PICKERS, 0..ENGINES, 0..4u64, 600..9_000u32).prop_map(
@@ -208,7 +208,7 @@ fn next_turn_replaces_the_previous_one_whose_end_arrives_late() {
     let mut first = ledger();
     let mut next = ledger();
     let number = send(&mut first, 0, turn(7, 1_000), second(1));
-    first.end_prefill(number, PrefillEnd::FirstToken, second(2));
+    first.end_prefill(number, PrefillEndReason::FirstToken, second(2));
     tell(&mut first, 1, &mut next);
 
     first.end(number, second(3));
@@ -225,7 +225,7 @@ fn picker_loss_ends_its_in_flight_requests_and_keeps_prefilled_contexts() {
     let mut sender = ledger();
     let mut receiver = ledger();
     let answering = send(&mut sender, 0, turn(1, 1_000), second(1));
-    sender.end_prefill(answering, PrefillEnd::FirstToken, second(2));
+    sender.end_prefill(answering, PrefillEndReason::FirstToken, second(2));
     send(&mut sender, 0, turn(2, 500), second(2));
     tell(&mut sender, 1, &mut receiver);
     assert_eq!(counts(&mut receiver, second(2)), (2, 1, 1_500));
@@ -241,7 +241,7 @@ fn ledger_snapshot_after_a_disconnect_counts_nothing_twice() {
     let paused = send(&mut sender, 0, turn(1, 1_000), second(1));
     sender.end(paused, second(2));
     let running = send(&mut sender, 0, turn(2, 200), second(2));
-    sender.end_prefill(running, PrefillEnd::FirstToken, second(3));
+    sender.end_prefill(running, PrefillEndReason::FirstToken, second(3));
     tell(&mut sender, 1, &mut receiver);
 
     receiver.end_part(1, second(4));

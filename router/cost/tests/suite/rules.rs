@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use router_cost::{
-    AdapterState, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, PrefixSharing,
+    AdapterAvailability, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, PrefixSharing,
     SelectionReason, SelectionRequest, select, share_of_others,
 };
 
@@ -382,15 +382,15 @@ fn routing_cost_includes_endpoint_delay_and_lora_adapter_loading() {
 
     let pool = |millis| {
         [
-            idle(AdapterState::Absent, 0),
-            idle(AdapterState::Ready, millis),
+            idle(AdapterAvailability::Absent, 0),
+            idle(AdapterAvailability::Ready, millis),
         ]
     };
     assert_eq!([190, 210].map(|millis| usual(&pool(millis)).0), [1, 0]);
 
     let pool = [
-        idle(AdapterState::NoSlot, 0),
-        idle(AdapterState::Absent, 2_000),
+        idle(AdapterAvailability::NoSlot, 0),
+        idle(AdapterAvailability::Absent, 2_000),
     ];
     assert_eq!(usual(&pool).0, 1);
 }

@@ -1,7 +1,7 @@
 //! Admission by cache: makes a request wait if its context would evict active conversations from the KV caches.
 //! This concerns only a *new context*: a conversation's first request, or one whose context was evicted.
 //!
-//! [`NewContext::may_pass`] is the rule for one new context. This file applies it to the queue:
+//! [`ConversationToAdmit::may_pass`] is the rule for one new context. This file applies it to the queue:
 //!
 //! 1. A new context arrives, and [`CacheAdmission::try_reserve`] lets it pass if it may.
 //! 2. Otherwise it waits. Each pass over the queue looks for room with [`CacheAdmission::find`].
@@ -18,17 +18,17 @@ mod holds;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{ADMISSION_INTERVAL, NewContext, OtherNewContexts, WAIT_MAX};
+use router_cost::{ADMISSION_INTERVAL, CompetingAdmissions, ConversationToAdmit, WAIT_MAX};
 use tokio::time::Instant;
 
 use self::holds::AdmissionHolds;
 use super::entry::Entry;
 use super::request_queue::Position;
-use super::supply::{EligibleCaches, EngineSupply};
+use super::supply::{EligibleCaches, EngineCapacitySource};
 use crate::hash::{EnginesHash, RequirementsHash};
 
 pub(super) struct CacheAdmission {
-    supply: Arc<dyn EngineSupply>,
+    supply: Arc<dyn EngineCapacitySource>,
     /// By the number of the request's [`Position`].
     reservations: HashMap<u64, Reservation>,
     pub(super) holds: AdmissionHolds,
@@ -50,23 +50,23 @@ pub(super) enum RoomLocation {
 }
 
 /// The state of one pass over the queue.
-pub(super) struct RoomSearch {
+pub(super) struct CacheRoomSearchPass {
     now: Instant,
     has_scorers: bool,
     /// Read once for all requests with the same requirements.
-    destinations: HashMap<RequirementsHash, Destinations>,
+    destinations: HashMap<RequirementsHash, EligibleCachesAndPeer>,
     /// When the first of the waits ends by itself.
     pub(super) due_at: Option<Instant>,
 }
 
 /// Where a request could go.
-struct Destinations {
+struct EligibleCachesAndPeer {
     caches: EligibleCaches,
     has_peer: bool,
 }
 
 impl CacheAdmission {
-    pub(super) fn new(supply: Arc<dyn EngineSupply>) -> Self {
+    pub(super) fn new(supply: Arc<dyn EngineCapacitySource>) -> Self {
         Self {
             supply,
             reservations: HashMap::new(),
@@ -108,7 +108,7 @@ impl CacheAdmission {
     /// A small new context overtakes those that do not fit, whose wait is bounded anyway.
     pub(super) fn find(
         &mut self,
-        pass: &mut RoomSearch,
+        pass: &mut CacheRoomSearchPass,
         position: Position,
         entry: &mut Entry,
         requirements_hash: RequirementsHash,
@@ -122,11 +122,11 @@ impl CacheAdmission {
             return Some(RoomLocation::Here);
         }
 
-        let read = || Destinations {
+        let read = || EligibleCachesAndPeer {
             caches: self.supply.caches(&entry.requirements),
             has_peer: self.supply.has_peer(&entry.requirements),
         };
-        let Destinations { caches, has_peer } = pass
+        let EligibleCachesAndPeer { caches, has_peer } = pass
             .destinations
             .entry(requirements_hash)
             .or_insert_with(read);
@@ -171,12 +171,12 @@ impl CacheAdmission {
 
     fn may_pass(
         &self,
-        new_context: NewContext,
+        new_context: ConversationToAdmit,
         position: Position,
         caches: &EligibleCaches,
         now: Instant,
     ) -> bool {
-        let others = OtherNewContexts {
+        let others = CompetingAdmissions {
             reserved_tokens: self.reserved_tokens(caches.engines),
             held_for: self.holds.since(caches.engines).map(|since| now - since),
         };
@@ -192,7 +192,7 @@ impl CacheAdmission {
     }
 }
 
-impl RoomSearch {
+impl CacheRoomSearchPass {
     pub(super) fn new(has_scorers: bool) -> Self {
         Self {
             now: Instant::now(),

@@ -10,14 +10,14 @@ use proto_api::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::cache_room::{CacheAdmission, RoomLocation, RoomSearch};
+use super::cache_room::{CacheAdmission, CacheRoomSearchPass, RoomLocation};
 use super::entry::{Entry, WaitReason};
-use super::fair_shares::FairShares;
+use super::fair_shares::FairQueuingClocks;
 use super::flow_lengths;
 use super::other_queues::{CompetingRequest, OtherPickerQueues, OtherQueuesInPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
-use super::supply::{EngineSupply, FreeCapacity};
+use super::supply::{EngineCapacitySource, FreeCapacity};
 use crate::hash::{EnginesHash, RequirementsHash};
 use crate::memory::tenants::{LimitAccount, TenantAllowance, TenantPermit, TenantRequestTracker};
 use crate::{FlowControlSettings, stable_hash};
@@ -29,11 +29,11 @@ const LISTED_MAX: usize = 32;
 pub(super) struct Dispatcher {
     picker: u64,
     /// `None` without flow control, where no request waits for capacity.
-    supply: Option<Arc<dyn EngineSupply>>,
+    supply: Option<Arc<dyn EngineCapacitySource>>,
     pub(super) queue: RequestQueue<WaitingRequest>,
     pub(super) room: CacheAdmission,
     tenants: Arc<TenantRequestTracker>,
-    shares: FairShares,
+    shares: FairQueuingClocks,
     contested: AwaitedResources,
     /// Admitted requests that are not in flight yet: from the request's number to the
     /// [`FreeCapacity::endpoints`] whose capacity it takes.
@@ -58,7 +58,7 @@ pub(super) struct AdmissionGrant {
     pub(super) has_room: bool,
 }
 
-pub(super) struct PassResult {
+pub(super) struct DispatchPassFollowUp {
     pub(super) has_update: bool,
     /// When a request may go on even if nothing happens until then.
     pub(super) due_at: Option<Instant>,
@@ -75,7 +75,7 @@ struct AwaitedResources {
 /// What one pass has read. Each capacity and allowance is read once, and then only reduced.
 struct DispatchPass {
     others: OtherQueuesInPass,
-    room: RoomSearch,
+    room: CacheRoomSearchPass,
     enough: usize,
     /// By requirements and priority.
     capacities: HashMap<(RequirementsHash, i32), FreeCapacity>,
@@ -96,7 +96,7 @@ impl Dispatcher {
     pub(super) fn new(
         settings: &FlowControlSettings,
         picker: u64,
-        supply: Arc<dyn EngineSupply>,
+        supply: Arc<dyn EngineCapacitySource>,
         tenants: &Arc<TenantRequestTracker>,
     ) -> Self {
         Self {
@@ -105,7 +105,7 @@ impl Dispatcher {
             queue: RequestQueue::new(settings.requests, settings.bytes),
             room: CacheAdmission::new(supply),
             tenants: Arc::clone(tenants),
-            shares: FairShares::new(),
+            shares: FairQueuingClocks::new(),
             contested: AwaitedResources::default(),
             admitted: HashMap::new(),
             clock: 0,
@@ -117,7 +117,7 @@ impl Dispatcher {
     pub(super) fn reload(
         &mut self,
         settings: &FlowControlSettings,
-        supply: &Arc<dyn EngineSupply>,
+        supply: &Arc<dyn EngineCapacitySource>,
     ) {
         self.supply = settings.enabled.then(|| Arc::clone(supply));
         self.queue.set_limits(settings.requests, settings.bytes);
@@ -233,7 +233,7 @@ impl Dispatcher {
     }
 
     /// Admits every request that has nothing to wait for, in the order of the cluster.
-    pub(super) fn admit_waiting(&mut self, has_scorers: bool) -> PassResult {
+    pub(super) fn admit_waiting(&mut self, has_scorers: bool) -> DispatchPassFollowUp {
         let mut pass = self.begin_pass(has_scorers);
         for flow in Vec::from_iter(self.queue.flows().map(|(id, _)| id)) {
             self.add_if_ready(&mut pass, flow, ..);
@@ -316,7 +316,7 @@ impl Dispatcher {
         let waiting = self.queue.requests() + self.others.waiting().count();
         DispatchPass {
             others: self.others.begin_pass(),
-            room: RoomSearch::new(has_scorers),
+            room: CacheRoomSearchPass::new(has_scorers),
             enough: self.all_admitted().count() + waiting,
             capacities: HashMap::new(),
             taken,
@@ -418,7 +418,7 @@ impl Dispatcher {
         });
     }
 
-    fn end_pass(&mut self, pass: &DispatchPass) -> PassResult {
+    fn end_pass(&mut self, pass: &DispatchPass) -> DispatchPassFollowUp {
         let entries = || self.queue.contents().map(|(_, request)| &request.entry);
         self.room.holds.recount(entries());
         self.contested = AwaitedResources::default();
@@ -438,7 +438,7 @@ impl Dispatcher {
         self.update.waiting = head;
         self.update.lengths = flow_lengths::summarize(lengths);
 
-        PassResult {
+        DispatchPassFollowUp {
             has_update,
             due_at: grant_due_at.into_iter().chain(pass.room.due_at).min(),
         }
@@ -526,7 +526,7 @@ impl DispatchPass {
     fn check(
         &mut self,
         request: &mut WaitingRequest,
-        supply: Option<&dyn EngineSupply>,
+        supply: Option<&dyn EngineCapacitySource>,
         tenants: &TenantRequestTracker,
     ) -> WaitReason {
         let entry = &mut request.entry;
@@ -547,7 +547,11 @@ impl DispatchPass {
     }
 }
 
-fn capacity_for(entry: &Entry, supply: Option<&dyn EngineSupply>, enough: usize) -> FreeCapacity {
+fn capacity_for(
+    entry: &Entry,
+    supply: Option<&dyn EngineCapacitySource>,
+    enough: usize,
+) -> FreeCapacity {
     supply.map_or(FreeCapacity::UNLIMITED, |supply| {
         supply.capacity(&entry.requirements, entry.flow.priority, enough)
     })

@@ -1,6 +1,6 @@
 //! An entry of the admission queue: a waiting request's tenant, size and requirements, and why it waits.
 
-use router_cost::NewContext;
+use router_cost::ConversationToAdmit;
 use router_discovery::HOP_HEADER;
 use router_monitor::PoolSnapshot;
 
@@ -24,7 +24,7 @@ pub(super) struct Entry {
     /// The request has waited before, and its tenant was charged then.
     pub(super) is_charged: bool,
     /// Set if the request needs room in the caches.
-    pub(super) new_context: Option<NewContext>,
+    pub(super) new_context: Option<ConversationToAdmit>,
     /// A peer that has capacity ends the new context's wait for room.
     pub(super) may_go_to_peer: bool,
 

@@ -15,14 +15,14 @@ use crate::hash::{EnginesHash, TenantHash};
 /// Clients choose the tenants' names. A forgotten tenant starts at the virtual time.
 const FLOWS_MAX: usize = 16_384;
 
-pub(super) struct FairShares {
+pub(super) struct FairQueuingClocks {
     /// By priority and engines.
     virtual_times: Cache<(i32, EnginesHash), u64>,
     /// By flow and engines.
     finishes: Cache<(FlowId, EnginesHash), u64>,
 }
 
-impl FairShares {
+impl FairQueuingClocks {
     pub(super) fn new() -> Self {
         Self {
             virtual_times: Cache::new(FLOWS_MAX),
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn fair_share_lead_decays_while_new_tenants_are_served() {
-        let mut shares = FairShares::new();
+        let mut shares = FairQueuingClocks::new();
         shares.charge(flow(0), ENGINES, 1_000, 2);
         assert!(shares.lead(flow(0), ENGINES) > 0);
 
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn fair_share_lead_ignores_traffic_to_other_engines() {
-        let mut shares = FairShares::new();
+        let mut shares = FairQueuingClocks::new();
         shares.charge(flow(0), ENGINES, 1_000, 2);
         let lead = shares.lead(flow(0), ENGINES);
 

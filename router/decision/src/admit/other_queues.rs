@@ -15,9 +15,9 @@ use proto_api::v1;
 use tokio::time::Instant;
 
 use super::entry::Entry;
-use super::fair_shares::FairShares;
+use super::fair_shares::FairQueuingClocks;
 use super::request_queue::{FlowId, Position};
-use crate::KeyLimit;
+use crate::ApiKeyRequestLimit;
 use crate::hash::{EnginesHash, TenantHash};
 use crate::memory::tenants::LimitAccount;
 
@@ -62,7 +62,7 @@ pub(super) struct CompetingRequest {
 
 /// The order of admission. The least is next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AdmissionOrder {
+pub(super) struct AdmissionSortKey {
     priority: Reverse<i32>,
     lead_tokens: u64,
     timestamp: u64,
@@ -168,7 +168,7 @@ impl OtherPickerQueues {
     }
 }
 
-impl AdmissionOrder {
+impl AdmissionSortKey {
     /// The lead, and the order that the request has without a lead.
     pub(super) fn split_lead(mut self) -> (u64, Self) {
         (std::mem::take(&mut self.lead_tokens), self)
@@ -183,8 +183,8 @@ impl OtherQueuesInPass {
     pub(super) fn order_of(
         &self,
         request: &CompetingRequest,
-        shares: &FairShares,
-    ) -> AdmissionOrder {
+        shares: &FairQueuingClocks,
+    ) -> AdmissionSortKey {
         let CompetingRequest {
             flow, endpoints, ..
         } = *request;
@@ -197,7 +197,7 @@ impl OtherQueuesInPass {
         }
 
         let timestamp_elsewhere = self.timestamps.get(&flow).copied().unwrap_or(0);
-        AdmissionOrder {
+        AdmissionSortKey {
             priority: Reverse(flow.priority),
             lead_tokens: if self.is_by_timestamps_only {
                 0
@@ -215,7 +215,7 @@ impl OtherQueuesInPass {
     pub(super) fn first_before(
         &self,
         own: &CompetingRequest,
-        shares: &FairShares,
+        shares: &FairQueuingClocks,
         mut can_admit: impl FnMut(&CompetingRequest) -> bool,
     ) -> Option<usize> {
         let own_order = self.order_of(own, shares);
@@ -283,7 +283,7 @@ impl CompetingRequest {
     fn of_update(picker: u64, update: &v1::WaitingRequest) -> Self {
         let flow = update.flow.unwrap_or_default();
         let account = match NonZeroU32::new(update.key_requests) {
-            Some(requests) => LimitAccount::Key(KeyLimit {
+            Some(requests) => LimitAccount::Key(ApiKeyRequestLimit {
                 key: update.account,
                 requests,
             }),

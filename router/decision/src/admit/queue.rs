@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use router_cost::{ConversationHash, NewContext};
+use router_cost::{ConversationHash, ConversationToAdmit};
 use router_monitor::Engines;
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Notify, oneshot};
@@ -27,7 +27,7 @@ use super::cache_room::evictions::EvictedContextsTopic;
 use super::dispatch::{AdmissionGrant, Dispatcher};
 use super::entry::{Entry, WaitReason};
 use super::request_queue::{FlowId, Position};
-use super::supply::EngineSupply;
+use super::supply::EngineCapacitySource;
 use super::waiting::QueuedRequestSummary;
 use crate::hash::RequestHash;
 use crate::memory::PickerMemory;
@@ -90,7 +90,7 @@ struct PendingAdmission {
 impl Queue {
     pub(super) fn new(
         settings: &FlowControlSettings,
-        supply: Arc<dyn EngineSupply>,
+        supply: Arc<dyn EngineCapacitySource>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
@@ -115,7 +115,11 @@ impl Queue {
         }
     }
 
-    pub(super) fn reload(&self, settings: &FlowControlSettings, supply: &Arc<dyn EngineSupply>) {
+    pub(super) fn reload(
+        &self,
+        settings: &FlowControlSettings,
+        supply: &Arc<dyn EngineCapacitySource>,
+    ) {
         self.dispatcher.lock().reload(settings, supply);
         self.settings.store(Arc::new(settings.clone()));
         self.changes.notify_one();
@@ -174,7 +178,7 @@ impl Queue {
     pub(super) fn enter_new_context(
         &self,
         mut entry: Entry,
-        new_context: NewContext,
+        new_context: ConversationToAdmit,
         request_hash: RequestHash,
         conversation: Option<ConversationHash>,
         without_room: FullCacheAction,

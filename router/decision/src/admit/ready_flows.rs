@@ -8,8 +8,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::fair_shares::FairShares;
-use super::other_queues::{AdmissionOrder, CompetingRequest, OtherQueuesInPass};
+use super::fair_shares::FairQueuingClocks;
+use super::other_queues::{AdmissionSortKey, CompetingRequest, OtherQueuesInPass};
 use super::request_queue::{FlowId, Position};
 use crate::hash::{EnginesHash, TenantHash};
 
@@ -30,9 +30,9 @@ struct FlowGroupId {
 /// The orders are without their leads.
 #[derive(Default)]
 struct FlowGroup {
-    without_lead: BinaryHeap<Reverse<(AdmissionOrder, FlowHead)>>,
+    without_lead: BinaryHeap<Reverse<(AdmissionSortKey, FlowHead)>>,
     /// By the virtual time at which the lead ends.
-    with_lead: BinaryHeap<Reverse<(u64, AdmissionOrder, FlowHead)>>,
+    with_lead: BinaryHeap<Reverse<(u64, AdmissionSortKey, FlowHead)>>,
 }
 
 impl ReadyFlows {
@@ -41,7 +41,7 @@ impl ReadyFlows {
         request: &CompetingRequest,
         position: Position,
         others: &OtherQueuesInPass,
-        shares: &FairShares,
+        shares: &FairQueuingClocks,
     ) {
         let group = self.0.entry(FlowGroupId::of(request, others)).or_default();
         let head = (request.flow, position);
@@ -57,7 +57,7 @@ impl ReadyFlows {
     }
 
     /// The first flow of each group.
-    pub(super) fn firsts(&mut self, shares: &FairShares) -> Vec<FlowHead> {
+    pub(super) fn firsts(&mut self, shares: &FairQueuingClocks) -> Vec<FlowHead> {
         let groups = self.0.iter_mut();
         groups
             .filter_map(|(id, group)| group.first(id.endpoints, shares))
@@ -94,7 +94,7 @@ impl FlowGroupId {
 }
 
 impl FlowGroup {
-    fn first(&mut self, endpoints: EnginesHash, shares: &FairShares) -> Option<FlowHead> {
+    fn first(&mut self, endpoints: EnginesHash, shares: &FairQueuingClocks) -> Option<FlowHead> {
         while let Some(&Reverse((lead_ends, order, head))) = self.with_lead.peek()
             && lead_ends <= shares.virtual_time(head.0, endpoints)
         {
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn ready_flows_yield_the_same_order_as_a_full_search() {
         let others = OtherQueuesInPass::default();
-        let mut shares = FairShares::new();
+        let mut shares = FairQueuingClocks::new();
         let mut ready = ReadyFlows::default();
         let position = Position {
             since: Instant::now(),

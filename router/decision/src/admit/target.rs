@@ -2,13 +2,13 @@
 
 use router_discovery::TargetModel;
 
-use super::supply::{EngineSupply, ModelAvailability};
+use super::supply::{EngineCapacitySource, ModelAvailability};
 use crate::RouteRequest;
 use crate::request::{ParsedRequest, Requirements};
 
 /// Takes the conversation's first target that has a working engine, and the second as its fallback.
 pub(super) fn choose_target(
-    supply: &dyn EngineSupply,
+    supply: &dyn EngineCapacitySource,
     pool: Option<usize>,
     route: &RouteRequest,
     request: &mut ParsedRequest<'_>,
@@ -34,7 +34,7 @@ pub(super) fn choose_target(
 
 /// The target of a request for which none of the `weighted` targets is served.
 fn last_resort(
-    supply: &dyn EngineSupply,
+    supply: &dyn EngineCapacitySource,
     weighted: &[TargetModel],
     weightless: &[TargetModel],
     requirements: &Requirements,
@@ -56,7 +56,7 @@ fn last_resort(
 }
 
 fn with_availability(
-    supply: &dyn EngineSupply,
+    supply: &dyn EngineCapacitySource,
     targets: &[TargetModel],
     requirements: &Requirements,
     wanted: ModelAvailability,

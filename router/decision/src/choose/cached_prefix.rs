@@ -19,7 +19,9 @@ use tokio::time::Instant;
 
 use super::ranks::EngineOrRank;
 use crate::memory::Placement;
-use crate::memory::prefixes::{PrefixMemory, PromptKeys, RecallTarget, RememberedMatch, SentKeys};
+use crate::memory::prefixes::{
+    PrefixLookupEndpoint, PrefixMemory, PromptKeys, RememberedMatch, SentKeys,
+};
 use crate::prefix::ScoredPrompt;
 use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
@@ -29,7 +31,7 @@ const UNINDEXED_SHARE_MIN: f64 = 0.5;
 /// The events of a computed prompt usually reach the store within this time.
 const EVENT_DELAY: Duration = Duration::from_millis(250);
 
-pub(super) struct CachedPrefixes<'a> {
+pub(super) struct CachedPrefixEstimator<'a> {
     prompt: &'a ScoredPrompt,
     hashes: &'a PromptHashes,
     memory: &'a PrefixMemory,
@@ -65,7 +67,7 @@ struct ReusablePrefix {
     share: f64,
 }
 
-impl<'a> CachedPrefixes<'a> {
+impl<'a> CachedPrefixEstimator<'a> {
     pub(super) fn new(
         prompt: &'a ScoredPrompt,
         hashes: &'a PromptHashes,
@@ -93,7 +95,7 @@ impl<'a> CachedPrefixes<'a> {
         let recalls = targets
             .iter()
             .zip(&evidence)
-            .map(|(target, known)| RecallTarget {
+            .map(|(target, known)| PrefixLookupEndpoint {
                 engine: target.engine,
                 placement: target.remembered_at(),
                 computed_within: known.is_complete.then_some(bridged),
@@ -201,7 +203,7 @@ impl<'a> CachedPrefixes<'a> {
 
     /// The share of the prompt that is pending at an endpoint, or was confirmed there within `age_max`.
     fn sent_within(&self, engine: &Engine, placement: Placement, age_max: Duration) -> f64 {
-        let recall = RecallTarget {
+        let recall = PrefixLookupEndpoint {
             engine,
             placement,
             computed_within: Some(age_max),

@@ -2,7 +2,7 @@
 //!
 //! The cost itself is a pure function in `router/cost`. This file gathers its input, a [`Candidate`] for
 //! each rank of each engine. A new input of the cost is a field there, which
-//! [`Comparison::candidates`] sets.
+//! [`CandidateComparer::candidates`] sets.
 
 use std::sync::Arc;
 
@@ -14,25 +14,25 @@ use router_monitor::{Attempt, Engine};
 use router_openai::{Refused, RefusedKind};
 
 use super::assignment::{Assignment, ComparedEndpoint};
-use super::cached_prefix::CachedPrefixes;
+use super::cached_prefix::CachedPrefixEstimator;
 use super::p2p::P2pSources;
 use super::ranks::{self, EngineOrRank, Rank};
 use super::{Chooser, peers};
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::memory::Placement;
 use crate::memory::in_flight::LockedLedger;
 use crate::memory::multimodal::MultimodalItemIds;
 use crate::objective::TtftObjective;
-use crate::prefix::{Matched, ScoredPrompt};
+use crate::prefix::{ScoredPrompt, ScoredPromptWithEngines};
 use crate::{DecisionMode, stable_hash};
 
-pub(super) struct Comparison<'a> {
+pub(super) struct CandidateComparer<'a> {
     chooser: &'a Chooser,
-    request: &'a Admitted<'a>,
+    request: &'a AdmittedRequest<'a>,
     prompt: &'a ScoredPrompt,
     /// The request as the in-flight records know it.
     sent: SentRequest,
-    cached: CachedPrefixes<'a>,
+    cached: CachedPrefixEstimator<'a>,
     sources: P2pSources<'a>,
     drained: &'a [Arc<Engine>],
 }
@@ -59,11 +59,11 @@ impl CandidateTable<'_> {
     }
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> CandidateComparer<'a> {
     pub(super) fn new(
         chooser: &'a Chooser,
-        request: &'a Admitted<'a>,
-        matched: &'a Matched,
+        request: &'a AdmittedRequest<'a>,
+        matched: &'a ScoredPromptWithEngines,
     ) -> Self {
         let prompt = &matched.prompt;
         let sent = SentRequest {
@@ -82,7 +82,7 @@ impl<'a> Comparison<'a> {
             prompt,
             sent,
             drained: &matched.eligible.drained,
-            cached: CachedPrefixes::new(prompt, &request.hashes, &chooser.memory.prefixes),
+            cached: CachedPrefixEstimator::new(prompt, &request.hashes, &chooser.memory.prefixes),
             sources: P2pSources::find(&chooser.fetch, request, matched),
         }
     }

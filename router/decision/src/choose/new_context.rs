@@ -4,23 +4,23 @@
 use std::sync::Arc;
 
 use common_engine::EngineKind;
-use router_cost::{Candidate, NewContext};
+use router_cost::{Candidate, ConversationToAdmit};
 use router_monitor::Engine;
 
-use super::cached_prefix::CachedPrefixes;
+use super::cached_prefix::CachedPrefixEstimator;
 use super::ranks;
 use crate::FallbackReason;
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::memory::PickerMemory;
 use crate::prefix::ScoredPrompt;
 
 /// `None` if one of `engines` still has the conversation's context.
 pub(super) fn find(
     memory: &PickerMemory,
-    request: &Admitted<'_>,
+    request: &AdmittedRequest<'_>,
     prompt: &ScoredPrompt,
     engines: &[&Arc<Engine>],
-) -> Option<NewContext> {
+) -> Option<ConversationToAdmit> {
     let conversation = request.hashes.conversation?;
 
     // A picker without scorers does not hear of the others' conversations, and would hold their turns back.
@@ -46,11 +46,11 @@ pub(super) fn find(
         targets.extend(ranks::targets(engine, &prompt.holdings, route));
     }
     let mut candidates = vec![Candidate::default(); targets.len()];
-    let prefixes = CachedPrefixes::new(prompt, &request.hashes, &memory.prefixes);
+    let prefixes = CachedPrefixEstimator::new(prompt, &request.hashes, &memory.prefixes);
     prefixes.apply(&targets, &mut candidates);
 
     let cached = candidates.iter().map(|candidate| candidate.reusable_tokens);
-    let new_context = NewContext {
+    let new_context = ConversationToAdmit {
         prompt_tokens: prompt.prompt_tokens,
         cached_tokens: cached.max()?,
         priority: request.parsed.model.priority,
@@ -69,7 +69,7 @@ pub(super) fn find(
         .ledger
         .new_context(engines.iter().map(with_load), conversation, turn)?;
 
-    Some(NewContext {
+    Some(ConversationToAdmit {
         cached_tokens: found.cached_tokens.min(new_context.cached_tokens),
         ..found
     })

@@ -13,11 +13,11 @@ use router_cost::{Candidate, Policy};
 use router_monitor::{Engine, Path, PoolSnapshot};
 
 use super::ranks::EngineOrRank;
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::decide::host_of;
 use crate::filter::{EligibleEngines, can_fetch, can_serve};
 use crate::memory::in_flight::LockedLedger;
-use crate::prefix::{Matched, ScoresByEndpoint};
+use crate::prefix::{ScoredPromptWithEngines, ScoresByEndpoint};
 use crate::{FetchSettings, P2pSource};
 
 /// The P2P sources of one prompt.
@@ -26,11 +26,11 @@ pub(super) struct P2pSources<'a> {
     holdings: &'a ScoresByEndpoint,
     eligible: &'a EligibleEngines,
     /// Best first.
-    offers: Vec<PrefixOffer<'a>>,
+    offers: Vec<P2pSourceCandidate<'a>>,
 }
 
 /// One rank that has a prefix of the prompt in host memory.
-struct PrefixOffer<'a> {
+struct P2pSourceCandidate<'a> {
     engine: &'a Arc<Engine>,
     rank: u32,
     port: u16,
@@ -41,10 +41,10 @@ struct PrefixOffer<'a> {
 impl<'a> P2pSources<'a> {
     pub(super) fn find(
         settings: &'a FetchSettings,
-        request: &Admitted<'_>,
-        matched: &'a Matched,
+        request: &AdmittedRequest<'_>,
+        matched: &'a ScoredPromptWithEngines,
     ) -> Self {
-        let Matched { prompt, eligible } = matched;
+        let ScoredPromptWithEngines { prompt, eligible } = matched;
         let mut sources = Self {
             settings,
             holdings: &prompt.holdings,
@@ -121,7 +121,7 @@ impl<'a> P2pSources<'a> {
                 && let Some(port) = self.port(engine, score.rank)
                 && !engine.refuses_fetches_at(port)
             {
-                self.offers.push(PrefixOffer {
+                self.offers.push(P2pSourceCandidate {
                     engine,
                     rank: score.rank,
                     port,
@@ -132,7 +132,7 @@ impl<'a> P2pSources<'a> {
         }
     }
 
-    fn best_offer(&self, reader: &Engine) -> Option<&PrefixOffer<'a>> {
+    fn best_offer(&self, reader: &Engine) -> Option<&P2pSourceCandidate<'a>> {
         if !can_fetch(reader) {
             return None;
         }
@@ -153,7 +153,7 @@ impl<'a> P2pSources<'a> {
         })
     }
 
-    fn can_read(&self, reader: &Engine, offer: &PrefixOffer<'_>) -> bool {
+    fn can_read(&self, reader: &Engine, offer: &P2pSourceCandidate<'_>) -> bool {
         // No rank fetches from another rank of its engine, because a retry may omit the rank.
         if **offer.engine == *reader {
             return false;

@@ -23,7 +23,7 @@ pub(super) fn apply(
     }
 
     let means = Vec::from_iter(targets.iter().map(|target| target.engine.mean_load(model)));
-    let measured = MeasuredLoads::of(own, &means);
+    let measured = CandidateLoadTotals::of(own, &means);
 
     for ((target, candidate), mean) in targets.iter().zip(peers).zip(means) {
         let peer = target.engine;
@@ -47,13 +47,13 @@ pub(super) fn apply(
 
 /// Sums over the candidates that have metrics.
 #[derive(Default)]
-struct MeasuredLoads {
+struct CandidateLoadTotals {
     requests: f64,
     waiting: f64,
     kv_usage: f64,
 }
 
-impl MeasuredLoads {
+impl CandidateLoadTotals {
     fn of(own: &[Candidate], peers: &[Option<MeanLoad>]) -> Self {
         let own = own.iter().filter_map(|candidate| candidate.load);
         let peers = peers.iter().flatten().filter(|mean| mean.has_metrics());
@@ -69,7 +69,7 @@ impl MeasuredLoads {
 }
 
 /// The load that a request may meet at a peer's mean rank.
-fn expected_load(mean: &MeanLoad, measured: &MeasuredLoads) -> Load {
+fn expected_load(mean: &MeanLoad, measured: &CandidateLoadTotals) -> Load {
     let mut load = mean.load();
     let deferred = mean.notes.deferred.round() as u32;
     load.waiting = load.waiting.saturating_add(deferred);

@@ -8,8 +8,8 @@ use router_monitor::{Engine, Path};
 use router_openai::{Refused, RefusedKind};
 
 use super::Assignment;
-use super::comparison::Comparison;
-use crate::admit::Admitted;
+use super::comparison::CandidateComparer;
+use crate::admit::AdmittedRequest;
 use crate::filter::{EligibleEngines, keep_best};
 use crate::lifecycle::{is_sglang, prefill_attempt};
 use crate::{PickerSettings, can_transfer, needs_prefill, no_prefill};
@@ -20,7 +20,7 @@ const IF_AVAILABLE: &str = "if-available";
 /// The prefill engine is never the reason for which a request is shed.
 const PRIORITY: i32 = 0;
 
-pub(super) struct PrefillRules {
+pub(super) struct DisaggregatedPrefillRules {
     /// The least number of missing tokens that is worth a KV transfer.
     tokens_min: u32,
     always: bool,
@@ -31,7 +31,7 @@ pub(super) struct PrefillRules {
     transfers_kv: bool,
 }
 
-impl PrefillRules {
+impl DisaggregatedPrefillRules {
     pub(super) fn new(settings: &PickerSettings) -> Self {
         Self {
             tokens_min: settings.prefill_tokens_min(),
@@ -54,7 +54,7 @@ impl PrefillRules {
     /// that leaves none, all of them.
     pub(super) fn with_usable_path<'e>(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         eligible: &'e EligibleEngines,
     ) -> Cow<'e, [Arc<Engine>]> {
         let all = Cow::Borrowed(&eligible.decode[..]);
@@ -79,8 +79,8 @@ impl PrefillRules {
     /// `None` if the decode engine computes the prompt itself. Otherwise `decode` is relieved of it.
     pub(super) fn assign(
         &self,
-        comparison: &Comparison<'_>,
-        request: &Admitted<'_>,
+        comparison: &CandidateComparer<'_>,
+        request: &AdmittedRequest<'_>,
         eligible: &EligibleEngines,
         decode: &mut Assignment,
     ) -> Result<Option<Assignment>, Refused> {
@@ -132,7 +132,7 @@ impl PrefillRules {
 
     fn is_wanted(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         eligible: &EligibleEngines,
         decode: &Assignment,
     ) -> bool {

@@ -7,9 +7,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use common_engine::RankHeaderRoute;
+use common_engine::RankHeaderApiGroup;
 use router_cost::{Candidate, Load, Policy};
-use router_monitor::{Engine, EngineLoad};
+use router_monitor::{Engine, EngineMetricsSample};
 use router_openai::ApiPath;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
@@ -57,10 +57,10 @@ impl EngineOrRank<'_> {
     }
 }
 
-pub(super) fn route_of(path: ApiPath) -> RankHeaderRoute {
+pub(super) fn route_of(path: ApiPath) -> RankHeaderApiGroup {
     match path {
-        ApiPath::Responses => RankHeaderRoute::Responses,
-        _ => RankHeaderRoute::Other,
+        ApiPath::Responses => RankHeaderApiGroup::Responses,
+        _ => RankHeaderApiGroup::Other,
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn route_of(path: ApiPath) -> RankHeaderRoute {
 pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
     holdings: &ScoresByEndpoint,
-    route: RankHeaderRoute,
+    route: RankHeaderApiGroup,
 ) -> SmallVec<[EngineOrRank<'a>; 1]> {
     let sample = engine.load();
     let sample = sample.as_deref();
@@ -103,7 +103,7 @@ pub(super) fn targets<'a>(
 /// evenly, or else those of an outdated sample, or else those of its events.
 fn loads_by_rank(
     engine: &Engine,
-    sample: Option<&EngineLoad>,
+    sample: Option<&EngineMetricsSample>,
     holdings: &ScoresByEndpoint,
 ) -> SmallVec<[(u32, Option<Load>); 8]> {
     if let Some(sample) = sample

@@ -5,7 +5,7 @@ use common_engine::EngineKind;
 use router_monitor::Engine;
 use router_openai::{ApiPath, steering_in};
 
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::choose::Choice;
 use crate::filter::EligibleEngines;
 use crate::{PREFILL_HEADER, PickerSettings, RANK_HEADER, RANK_HEADERS, SOURCE_HEADER};
@@ -13,19 +13,19 @@ use crate::{PREFILL_HEADER, PickerSettings, RANK_HEADER, RANK_HEADERS, SOURCE_HE
 /// Where endpoints have roles, not even a trusted client names the KV sources.
 const KV_SOURCE_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 
-pub(super) struct EngineRequestRules {
+pub(super) struct ForwardingEditRules {
     passes_priority: bool,
     trusts_clients: bool,
 }
 
 /// The fields are those of [`Routed`](crate::Routed).
-pub(super) struct EngineRequest {
+pub(super) struct ForwardingEdits {
     pub(super) body: Option<Bytes>,
     pub(super) set_headers: Vec<(&'static str, String)>,
     pub(super) remove_headers: Vec<&'static str>,
 }
 
-impl EngineRequestRules {
+impl ForwardingEditRules {
     pub(super) fn new(settings: &PickerSettings) -> Self {
         Self {
             passes_priority: settings.pass_priority,
@@ -35,10 +35,10 @@ impl EngineRequestRules {
 
     pub(super) fn apply(
         &self,
-        request: &Admitted<'_>,
+        request: &AdmittedRequest<'_>,
         eligible: &EligibleEngines,
         choice: &Choice,
-    ) -> EngineRequest {
+    ) -> ForwardingEdits {
         let engine = choice.decode.engine();
         let body = request
             .parsed
@@ -56,14 +56,18 @@ impl EngineRequestRules {
             remove_headers.extend(KV_SOURCE_HEADERS);
         }
 
-        EngineRequest {
+        ForwardingEdits {
             body: body.map(|body| body.bytes),
             set_headers: self.set_headers(request, choice),
             remove_headers,
         }
     }
 
-    fn set_headers(&self, request: &Admitted<'_>, choice: &Choice) -> Vec<(&'static str, String)> {
+    fn set_headers(
+        &self,
+        request: &AdmittedRequest<'_>,
+        choice: &Choice,
+    ) -> Vec<(&'static str, String)> {
         let mut headers = Vec::new();
 
         if let Some(rank) = choice.decode.rank {
@@ -95,7 +99,7 @@ impl EngineRequestRules {
 
     /// The body's field `priority`, in the engine's own sense. `None` if the header is enough, or the
     /// engine has no priorities.
-    fn priority_field(&self, request: &Admitted<'_>, engine: &Engine) -> Option<i64> {
+    fn priority_field(&self, request: &AdmittedRequest<'_>, engine: &Engine) -> Option<i64> {
         let parsed = &request.parsed;
         if !self.passes_priority || !parsed.is_computed(&request.route.path) {
             return None;

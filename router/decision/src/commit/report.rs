@@ -5,11 +5,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use proto_api::v1;
 use router_cost::Policy;
-use router_openai::{ApiPath, BodyMember, RefusedKind, truncated};
+use router_openai::{ApiPath, BodyMemberName, RefusedKind, truncated};
 use tokio::time::Instant;
 
 use super::{Decision, Requester};
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::choose::{Choice, ComparedEndpoint};
 
 /// What is reported of a request that is refused.
@@ -33,7 +33,7 @@ impl RefusedRequestSummary {
         }
     }
 
-    pub(crate) fn note_admitted(&mut self, request: &Admitted<'_>) {
+    pub(crate) fn note_admitted(&mut self, request: &AdmittedRequest<'_>) {
         truncated(request.model()).clone_into(&mut self.model);
         self.requester.read_body(request);
     }
@@ -154,12 +154,12 @@ fn is_predicted_by_events(score: &v1::EndpointScore, choice: &Choice) -> bool {
 }
 
 /// SGLang's events omit this field, although it separates caches as a salt does.
-pub(super) fn has_extra_key(request: &Admitted<'_>) -> bool {
-    request.parsed.member(BodyMember::ExtraKey).is_some()
+pub(super) fn has_extra_key(request: &AdmittedRequest<'_>) -> bool {
+    request.parsed.member(BodyMemberName::ExtraKey).is_some()
 }
 
-fn has_several_samples(request: &Admitted<'_>) -> bool {
-    let samples = request.parsed.member(BodyMember::Samples);
+fn has_several_samples(request: &AdmittedRequest<'_>) -> bool {
+    let samples = request.parsed.member(BodyMemberName::Samples);
     samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proto_api::{label_of_conversation_id, label_of_conversation_opening};
 use router_openai::truncated;
 
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::request::prompt_hashes::{conversation_header, conversation_name};
 use crate::{KnownClient, RouteRequest};
 
@@ -45,7 +45,7 @@ impl Requester {
     }
 
     /// Adds the conversation that the body names, or else the one that the prompt begins.
-    pub(crate) fn read_body(&mut self, request: &Admitted<'_>) {
+    pub(crate) fn read_body(&mut self, request: &AdmittedRequest<'_>) {
         if self.conversation.is_some() {
             return;
         }

@@ -14,7 +14,7 @@ use crate::{ClientOrigin, KnownClient, REGIONS_HEADER};
 pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
 
 #[derive(Debug, Clone)]
-pub struct ClusterHop {
+pub struct PeerForwardingParameters {
     pub(crate) tenant: TenantHash,
     pub(crate) is_limited: bool,
     pub(crate) priority: i32,
@@ -27,7 +27,7 @@ pub struct ClusterHop {
     pub is_late_here: bool,
 }
 
-impl ClusterHop {
+impl PeerForwardingParameters {
     /// The headers for a peer. `reached` engines have had the request.
     #[must_use]
     pub fn headers(&self, peer: &Peer, reached: usize) -> Vec<(&'static str, String)> {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use router_monitor::Engine;
-use router_openai::{ApiPath, ModelNameRestorer, TransferBodies, parse_body};
+use router_openai::{ApiPath, ModelNameRestorer, TransferBodyBuilder, parse_body};
 use serde_json::{Value, json};
 
 use crate::lifecycle::PrefillPrompt;
-use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
+use crate::{PeerForwardingParameters, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -48,7 +48,7 @@ pub struct Routed {
     /// Set if the model was renamed: restores the client's name in the response.
     pub model_name: Option<ModelNameRestorer>,
     /// Also set without peers, because one may appear before a retry. `None`: no peer gets the request.
-    pub cluster_hop: Option<ClusterHop>,
+    pub cluster_hop: Option<PeerForwardingParameters>,
     pub observer: Box<dyn ResponseObserver>,
 }
 
@@ -146,9 +146,12 @@ impl KvTransferPlan {
     }
 
     /// `None` if the body is no JSON object.
-    pub async fn bodies(&self) -> Option<TransferBodies> {
+    pub async fn bodies(&self) -> Option<TransferBodyBuilder> {
         let path = self.path;
-        parse_body(&self.body, move |body| TransferBodies::read(body, path)).await
+        parse_body(&self.body, move |body| {
+            TransferBodyBuilder::read(body, path)
+        })
+        .await
     }
 }
 

@@ -49,7 +49,7 @@ fn needed_groups<'s>(
 }
 
 impl Filter {
-    /// See [`EngineSupply::predicted_wait`](crate::admit::EngineSupply::predicted_wait).
+    /// See [`EngineCapacitySource::predicted_wait`](crate::admit::EngineCapacitySource::predicted_wait).
     pub(super) fn wait_behind(
         &self,
         requirements: &Requirements,

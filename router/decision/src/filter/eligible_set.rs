@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use router_cost::{COMPARED_WHOLE_MAX, EngineGroupDemand, Policy, draw};
-use router_monitor::{Engine, EngineId, Engines, PoolSnapshot, SleepCounts};
+use router_monitor::{AsleepAwakeEngineCounts, Engine, EngineId, Engines, PoolSnapshot};
 use router_openai::Refused;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -49,7 +49,7 @@ pub(super) struct EligibleSet {
     pub(super) context_min: Option<u32>,
     /// Why no engine is eligible. Both groups are then empty, but a peer may still serve the request.
     pub(super) refusal: Option<Refused>,
-    pub(super) sleep: SleepCounts,
+    pub(super) sleep: AsleepAwakeEngineCounts,
     /// No engine or peer lists the model, and an engine may load it as an adapter.
     pub(super) may_be_new_adapter: bool,
 }
@@ -64,7 +64,7 @@ impl EligibleSet {
             prefill: EligibleRoleGroup::default(),
             context_min: None,
             refusal: None,
-            sleep: SleepCounts::default(),
+            sleep: AsleepAwakeEngineCounts::default(),
             may_be_new_adapter: false,
         };
 
@@ -295,7 +295,7 @@ struct EligibleSetKey {
     decode: Vec<EngineId>,
     prefill: Vec<EngineId>,
     context_min: Option<u32>,
-    sleep: SleepCounts,
+    sleep: AsleepAwakeEngineCounts,
     may_be_new_adapter: bool,
 }
 

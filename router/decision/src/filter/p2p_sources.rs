@@ -30,7 +30,7 @@ pub(crate) fn can_serve(engine: &Engine) -> bool {
 
 /// What this picker has at an engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ContextsAtEngine {
+pub struct EngineConversationTotals {
     /// Conversations whose last request went there, and that are likely to go on.
     pub conversations: u32,
     /// The contexts there, each weighted by the chance that its conversation goes on.
@@ -40,13 +40,13 @@ pub struct ContextsAtEngine {
 }
 
 /// A drained engine gets no requests, but its conversations may fetch their prefixes from it.
-pub(super) struct DrainedSources {
+pub(super) struct DrainedP2pSourceFilter {
     is_enabled: bool,
     drain_time: Duration,
     in_flight: Arc<InFlightTracker>,
 }
 
-impl DrainedSources {
+impl DrainedP2pSourceFilter {
     pub(super) fn new(settings: &FetchSettings, in_flight: Arc<InFlightTracker>) -> Self {
         Self {
             is_enabled: settings.enabled,
@@ -74,11 +74,11 @@ impl DrainedSources {
         drained
     }
 
-    pub(super) fn use_of(&self, engine: &Engine) -> ContextsAtEngine {
+    pub(super) fn use_of(&self, engine: &Engine) -> EngineConversationTotals {
         let (conversations, live_tokens) = self.in_flight.lock().conversations(engine);
         let is_needed = |drain| lasts(drain, self.drain_time, conversations, Instant::now());
 
-        ContextsAtEngine {
+        EngineConversationTotals {
             conversations,
             live_tokens: live_tokens as u64,
             is_source: self.is_enabled

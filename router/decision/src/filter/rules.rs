@@ -14,7 +14,9 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_monitor::{Engine, EngineState, Engines, HealthTier, PoolSnapshot, SleepCounts};
+use router_monitor::{
+    AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
+};
 use router_openai::{Refused, RefusedKind};
 
 use crate::needs_prefill;
@@ -221,9 +223,9 @@ pub(super) fn sleep_counts(
     snapshot: &PoolSnapshot,
     requirements: &Requirements,
     eligible: &[Arc<Engine>],
-) -> SleepCounts {
+) -> AsleepAwakeEngineCounts {
     if requirements.purpose != Purpose::Inference {
-        return SleepCounts::default();
+        return AsleepAwakeEngineCounts::default();
     }
 
     // The tier is read first, because the state takes a lock.
@@ -243,7 +245,7 @@ pub(super) fn sleep_counts(
         .iter()
         .filter(|engine| engine.endpoint.only_prefills());
     let all = snapshot.engines.iter().chain(only_prefill);
-    SleepCounts {
+    AsleepAwakeEngineCounts {
         asleep: all.filter(sleeps).count(),
         awake: eligible.iter().filter(|engine| is_awake(engine)).count(),
     }

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use router_monitor::{
-    Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptSize, TransferKind,
+    Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptProfile, TransferKind,
 };
 use router_openai::End;
 
-use super::Committed;
+use super::CommittedRequest;
 use super::machine::{Effect, Machine, RequestEnding};
 use super::observer::{RequestEvent, ResponseObserver, RoutingExplanation};
-use super::prediction::{CacheHitPrediction, FetchTokens, PrefillTokens};
+use super::prediction::{CacheHitPrediction, P2pFetchPrediction, PrefillCacheHitTokens};
 use super::summary::Summary;
 use crate::memory::in_flight::InFlightGuard;
-use crate::memory::prefixes::{PendingPrefix, PrefixInUse};
+use crate::memory::prefixes::{InFlightPrefixGuard, PendingPrefix};
 use crate::memory::tenants::TenantPermit;
 use crate::{Prefill, Scorers, needs_prefill};
 
@@ -31,8 +31,8 @@ struct TrackedRequest {
     summary: Summary,
     prediction: CacheHitPrediction,
     prompt_tokens: u32,
-    /// See [`Committed::work`].
-    work: Option<Option<PromptSize>>,
+    /// See [`CommittedRequest::work`].
+    work: Option<Option<PromptProfile>>,
     scorers: Arc<Scorers>,
 
     /// The engine that has the request.
@@ -40,7 +40,7 @@ struct TrackedRequest {
     in_flight: InFlightGuard,
     /// `None` once the engine has computed or refused the prompt.
     pending_prefix: Option<PendingPrefix>,
-    prefix_in_use: Option<PrefixInUse>,
+    prefix_in_use: Option<InFlightPrefixGuard>,
     /// For the report. Retries may replace or drop the chosen one.
     prefill_engine: Option<Arc<Engine>>,
     /// The prefill engine that a header names, until the first token.
@@ -55,7 +55,7 @@ struct TrackedRequest {
 }
 
 impl Driver {
-    pub(super) fn new(committed: Committed) -> Self {
+    pub(super) fn new(committed: CommittedRequest) -> Self {
         let machine = Machine::new(
             committed.engine.id,
             committed.is_streamed,
@@ -79,13 +79,16 @@ impl Driver {
         let prediction = CacheHitPrediction {
             is_exact: committed.is_exact,
             by_engine: committed.predicted,
-            at_prefill: committed.prefill.as_ref().map(|prefill| PrefillTokens {
-                predicted: prefill.predicted,
-                cached: None,
-            }),
+            at_prefill: committed
+                .prefill
+                .as_ref()
+                .map(|prefill| PrefillCacheHitTokens {
+                    predicted: prefill.predicted,
+                    cached: None,
+                }),
             fetch: committed
                 .fetch
-                .map(|(held, predicted)| FetchTokens { held, predicted }),
+                .map(|(held, predicted)| P2pFetchPrediction { held, predicted }),
         };
         let request = TrackedRequest {
             summary,
@@ -197,7 +200,7 @@ impl TrackedRequest {
                 cached,
             } => {
                 self.prefill_engine = Some(Arc::clone(engine));
-                self.prediction.at_prefill = Some(PrefillTokens { predicted, cached });
+                self.prediction.at_prefill = Some(PrefillCacheHitTokens { predicted, cached });
                 self.in_flight.prefilled_elsewhere();
             }
 
@@ -306,7 +309,7 @@ impl TrackedRequest {
         {
             let cached_tokens = self.prediction.exact_at(&self.engine).unwrap_or(0);
             let tokens = self.prompt_tokens.saturating_sub(cached_tokens);
-            let prompt = prompt.map(|prompt| PromptSize { tokens, ..prompt });
+            let prompt = prompt.map(|prompt| PromptProfile { tokens, ..prompt });
             self.attempt = Some(self.engine.attempt(prompt));
         }
     }

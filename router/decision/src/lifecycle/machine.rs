@@ -12,7 +12,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use router_monitor::{Engine, EngineId, Outcome, PromptSize};
+use router_monitor::{Engine, EngineId, Outcome, PromptProfile};
 use router_openai::{End, RefusedKind, ResponseFault, Usage};
 
 use super::observer::RequestEvent;
@@ -64,7 +64,7 @@ pub(super) enum Effect<'a> {
 
     /// Begins an attempt with the request's own prompt, unless there is one.
     EnsureAttempt,
-    ReplaceAttempt(Option<PromptSize>),
+    ReplaceAttempt(Option<PromptProfile>),
     AttemptProgressed,
     AnswerEnded {
         is_whole: bool,

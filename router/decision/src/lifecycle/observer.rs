@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, Outcome, PromptSize};
+use router_monitor::{Attempt, Engine, Outcome, PromptProfile};
 use router_openai::{End, RefusedKind, Usage};
 
 /// Observes a routed request to its end. Dropping it before the end is
@@ -56,7 +56,7 @@ pub enum RequestEvent<'a> {
     AnsweredBy(&'a Arc<Engine>),
     /// The engine's health is judged from now on, and by this prompt. Without a prompt, the engine is
     /// not timed.
-    NewAttempt(Option<PromptSize>),
+    NewAttempt(Option<PromptProfile>),
     /// The request may be sent without its rank, so a success does not show that the engine takes it.
     RankOptional,
 

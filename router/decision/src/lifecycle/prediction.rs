@@ -12,20 +12,20 @@ pub(super) struct CacheHitPrediction {
     /// The reusable tokens at the first choice and at each fallback.
     pub(super) by_engine: Vec<(Arc<Engine>, Option<u32>)>,
     /// With a prefill engine, its figures stand for the request's.
-    pub(super) at_prefill: Option<PrefillTokens>,
+    pub(super) at_prefill: Option<PrefillCacheHitTokens>,
     /// Set while the request has a P2P source.
-    pub(super) fetch: Option<FetchTokens>,
+    pub(super) fetch: Option<P2pFetchPrediction>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct PrefillTokens {
+pub(super) struct PrefillCacheHitTokens {
     pub(super) predicted: Option<u32>,
     /// From the prefill engine's own answer.
     pub(super) cached: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct FetchTokens {
+pub(super) struct P2pFetchPrediction {
     /// The tokens that the engine held before the fetch.
     pub(super) held: u32,
     pub(super) predicted: u32,

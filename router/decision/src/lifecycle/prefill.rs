@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use common_engine::{EngineKind, KvConnector};
 use router_cost::SentRequest;
-use router_monitor::{Attempt, Engine, PromptSize};
+use router_monitor::{Attempt, Engine, PromptProfile};
 use router_openai::SglangBootstrapAddress;
 use tokio::time::Instant;
 
@@ -169,7 +169,7 @@ pub(crate) fn prefill_attempt(
     missing_tokens: u32,
     is_multimodal: bool,
 ) -> Attempt {
-    engine.attempt(Some(PromptSize {
+    engine.attempt(Some(PromptProfile {
         tokens: missing_tokens,
         is_streamed: true,
         is_multimodal,

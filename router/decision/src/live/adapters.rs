@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto_api::v1::{AdapterNews, PickerNews};
-use router_monitor::{AdapterRecord, Engines};
+use router_monitor::{AdapterCommandRecord, Engines};
 
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
@@ -32,7 +32,7 @@ impl LiveViewTopic for AdaptersTopic {
 
     fn read(&mut self, update: &PickerNews, _: UpdateOrigin) {
         for adapter in &update.adapters {
-            self.engines.take_adapter_record(AdapterRecord {
+            self.engines.take_adapter_record(AdapterCommandRecord {
                 version: adapter.version,
                 name: adapter.name.clone(),
                 base_model: adapter.base_model.clone(),
@@ -46,7 +46,7 @@ impl LiveViewTopic for AdaptersTopic {
     fn end_part(&mut self, _: u64) {}
 }
 
-fn write(records: &[Arc<AdapterRecord>], update: &mut PickerNews) {
+fn write(records: &[Arc<AdapterCommandRecord>], update: &mut PickerNews) {
     for record in records {
         update.adapters.push(AdapterNews {
             version: record.version,

@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1::{AttemptNews, PickerNews};
-use router_monitor::EngineKeys;
+use router_monitor::EnginesByHashKey;
 use tokio::time::Instant;
 
 use crate::memory::body_hash::BodyHash;
-use crate::memory::fatal::{AttemptUpdate, FatalRequests};
+use crate::memory::fatal::{AttemptUpdate, EngineCrashingRequestTracker};
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// This picker may find an engine dead while the update is on its way.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct FatalAttemptsTopic {
-    requests: Arc<FatalRequests>,
-    keys: EngineKeys,
+    requests: Arc<EngineCrashingRequestTracker>,
+    keys: EnginesByHashKey,
 }
 
 impl FatalAttemptsTopic {
-    pub(super) fn new(requests: Arc<FatalRequests>, keys: EngineKeys) -> Self {
+    pub(super) fn new(requests: Arc<EngineCrashingRequestTracker>, keys: EnginesByHashKey) -> Self {
         Self { requests, keys }
     }
 

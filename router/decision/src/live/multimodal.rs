@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto_api::v1::{MediaNews, PickerNews};
-use router_monitor::EngineKeys;
+use router_monitor::EnginesByHashKey;
 
 use crate::hash::MultimodalItemHash;
 use crate::memory::multimodal::{MultimodalItemLocations, MultimodalReceipt};
@@ -11,11 +11,11 @@ use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 pub(super) struct MultimodalTopic {
     memory: Arc<MultimodalItemLocations>,
-    keys: EngineKeys,
+    keys: EnginesByHashKey,
 }
 
 impl MultimodalTopic {
-    pub(super) fn new(memory: Arc<MultimodalItemLocations>, keys: EngineKeys) -> Self {
+    pub(super) fn new(memory: Arc<MultimodalItemLocations>, keys: EnginesByHashKey) -> Self {
         Self { memory, keys }
     }
 

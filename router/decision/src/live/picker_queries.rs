@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use common_live::PickerExchange;
+use common_live::PickerUpdateExchange;
 use parking_lot::Mutex;
 use proto_api::limits::PICK_REPORTS;
 use proto_api::v1::picker_question::Subject;
 use proto_api::v1::{self, PickerNews};
-use router_monitor::{EngineId, EngineKeys};
+use router_monitor::{EngineId, EnginesByHashKey};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -29,12 +29,12 @@ type ObjectFinder = dyn Fn(&str) -> Option<EngineId> + Send + Sync;
 type TicketTaker = dyn Fn(&v1::PickReport, bool) -> bool + Send + Sync;
 
 /// The other pickers of the pool, as far as the live view reaches them.
-pub struct OtherPickers {
+pub struct OtherPickerQueryClient {
     own_tag: u32,
     queries: Mutex<PickerQueries>,
     ids: Semaphore,
     reports: Semaphore,
-    keys: Mutex<EngineKeys>,
+    keys: Mutex<EnginesByHashKey>,
     notifier: Arc<UpdateNotifier>,
     find_object: OnceLock<Box<ObjectFinder>>,
     take_report: OnceLock<Box<TicketTaker>>,
@@ -62,8 +62,12 @@ struct PickerQueryGuard<'a> {
     number: u64,
 }
 
-impl OtherPickers {
-    pub(super) fn new(own_id: u64, keys: EngineKeys, notifier: Arc<UpdateNotifier>) -> Arc<Self> {
+impl OtherPickerQueryClient {
+    pub(super) fn new(
+        own_id: u64,
+        keys: EnginesByHashKey,
+        notifier: Arc<UpdateNotifier>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             own_tag: tag_of(own_id),
             queries: Mutex::default(),
@@ -168,7 +172,7 @@ impl OtherPickers {
     }
 
     /// Sends the queries and answers that have gathered.
-    pub(super) fn send(&self, exchange: &PickerExchange) {
+    pub(super) fn send(&self, exchange: &PickerUpdateExchange) {
         let unsent = std::mem::take(&mut self.queries.lock().unsent);
         for (pickers, update) in unsent {
             exchange.send_to(&pickers, &update.encoded());

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use router_cost::{PrefillEnd, RequestState, SentRequest};
+use router_cost::{PrefillEndReason, RequestState, SentRequest};
 use router_monitor::{Engine, EngineId};
 
 use crate::memory::Placement;
-use crate::memory::prefixes::{PrefixInUse, PrefixMemory};
+use crate::memory::prefixes::{InFlightPrefixGuard, PrefixMemory};
 
 /// Further prompts count as if their requests ended with the first token.
 const IN_FLIGHT_MAX: usize = 1 << 16;
@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: usize = 1 << 16;
 pub(super) struct OtherPickerPrompts {
     memory: Arc<PrefixMemory>,
     /// By picker and number.
-    in_flight: BTreeMap<(u64, u64), PrefixInUse>,
+    in_flight: BTreeMap<(u64, u64), InFlightPrefixGuard>,
 }
 
 impl OtherPickerPrompts {
@@ -49,9 +49,9 @@ impl OtherPickerPrompts {
             .filter(|prefix| prefix.placement() == placement)
             .unwrap_or_else(|| self.memory.begin_use(placement, keys_of(&state.request)));
         match state.prefill {
-            Some((PrefillEnd::Refused, _)) => return,
+            Some((PrefillEndReason::Refused, _)) => return,
             // A decode engine gets this state before the request, and may still refuse it.
-            Some((PrefillEnd::Untimed, _)) if state.ended_at.is_none() => {}
+            Some((PrefillEndReason::Untimed, _)) if state.ended_at.is_none() => {}
             Some((_, time)) => prefix.confirm(engine, time.into()),
             None => {}
         }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use common_server::metrics::Gauge;
 use proto_api::v1::{self, PickerNews, PrefillOutcome};
 use router_cost::{
-    AdapterId, ConversationHash, PrefillEnd, RequestState, SentRequest, SharedPrefix,
+    AdapterId, ConversationHash, PrefillEndReason, RequestState, SentRequest, SharedPrefix,
 };
-use router_monitor::{EngineId, EngineKeys};
+use router_monitor::{EngineId, EnginesByHashKey};
 
 use super::prompts::OtherPickerPrompts;
 use crate::memory::Placement;
@@ -26,7 +26,7 @@ const UNPLACED_MAX: usize = 4_096;
 pub(super) struct RequestsTopic {
     tracker: Arc<InFlightTracker>,
     prompts: OtherPickerPrompts,
-    keys: EngineKeys,
+    keys: EnginesByHashKey,
     others_in_flight: Gauge,
     /// By picker and number: requests in flight at engines that this picker has not discovered yet, each
     /// with the time of its update.
@@ -37,7 +37,7 @@ impl RequestsTopic {
     pub(super) fn new(
         tracker: Arc<InFlightTracker>,
         prefixes: Arc<PrefixMemory>,
-        keys: EngineKeys,
+        keys: EnginesByHashKey,
         others_in_flight: Gauge,
     ) -> Self {
         Self {
@@ -107,9 +107,9 @@ impl RequestsTopic {
 
         let prefill = match state.prefill {
             None => PrefillOutcome::Pending,
-            Some((PrefillEnd::FirstToken, _)) => PrefillOutcome::FirstToken,
-            Some((PrefillEnd::Untimed, _)) => PrefillOutcome::Untimed,
-            Some((PrefillEnd::Refused, _)) => PrefillOutcome::Refused,
+            Some((PrefillEndReason::FirstToken, _)) => PrefillOutcome::FirstToken,
+            Some((PrefillEndReason::Untimed, _)) => PrefillOutcome::Untimed,
+            Some((PrefillEndReason::Refused, _)) => PrefillOutcome::Refused,
         };
 
         let request = &state.request;
@@ -152,9 +152,9 @@ impl RequestsTopic {
 
         let prefill = match update.prefill() {
             PrefillOutcome::Pending => None,
-            PrefillOutcome::FirstToken => Some(PrefillEnd::FirstToken),
-            PrefillOutcome::Untimed => Some(PrefillEnd::Untimed),
-            PrefillOutcome::Refused => Some(PrefillEnd::Refused),
+            PrefillOutcome::FirstToken => Some(PrefillEndReason::FirstToken),
+            PrefillOutcome::Untimed => Some(PrefillEndReason::Untimed),
+            PrefillOutcome::Refused => Some(PrefillEndReason::Refused),
         };
 
         RequestState {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_api::v1::PickerNews;
 use router_cost::UPDATE_INTERVAL;
-use router_monitor::{EngineKeys, SampleExchange};
+use router_monitor::{EnginesByHashKey, SampleExchange};
 use tokio::time::Instant;
 
 use crate::PickerSettings;
@@ -27,7 +27,7 @@ pub(super) fn pause_between_batches(settings: &PickerSettings) -> Duration {
 }
 
 impl SamplesTopic {
-    pub(super) fn new(keys: EngineKeys, picker: u64, settings: &PickerSettings) -> Self {
+    pub(super) fn new(keys: EnginesByHashKey, picker: u64, settings: &PickerSettings) -> Self {
         Self {
             exchange: SampleExchange::new(keys, picker),
             // Updates go at their own times, so a batch may be a little early.

@@ -43,7 +43,7 @@ const FAILURES_PER_BODY_MAX: usize = 32;
 const UNSENT_MAX: usize = 1_024;
 
 /// The bodies with which engines have lately failed, at all gateways of the pool.
-pub struct FatalRequests {
+pub struct EngineCrashingRequestTracker {
     bodies: Mutex<HashMap<BodyHash, BodyFailures>>,
     last_attempts: Mutex<HashMap<EngineId, BodyHash>>,
     unsent: Mutex<Vec<AttemptUpdate>>,
@@ -52,12 +52,12 @@ pub struct FatalRequests {
 
 /// An attempt that its body's record allows. Dropping it leaves the record as it is.
 pub struct AllowedAttempt {
-    requests: Arc<FatalRequests>,
+    requests: Arc<EngineCrashingRequestTracker>,
     body: BodyHash,
     began_at: Instant,
     /// The engines that have answered a health check since `began_at`.
     proven_alive: Vec<EngineId>,
-    /// Its key in [`FatalRequests::last_attempts`].
+    /// Its key in [`EngineCrashingRequestTracker::last_attempts`].
     last_attempt_engine: Option<EngineId>,
 }
 
@@ -84,7 +84,7 @@ struct EngineFailure {
     is_death: bool,
 }
 
-impl FatalRequests {
+impl EngineCrashingRequestTracker {
     pub(super) fn new(notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             bodies: Mutex::default(),
@@ -382,7 +382,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_bodies_are_bounded_and_forgotten_if_the_engine_lives() {
-        let requests = FatalRequests::new(Arc::default());
+        let requests = EngineCrashingRequestTracker::new(Arc::default());
         let engine = Engine::at(([127, 0, 0, 1], 1).into());
 
         for body in 0..BODIES_MAX as u64 + 2 {
@@ -399,7 +399,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn last_attempts_wait_for_each_other_at_one_engine_and_for_one_body() {
-        let requests = FatalRequests::new(Arc::default());
+        let requests = EngineCrashingRequestTracker::new(Arc::default());
         let engines = [1, 2].map(|port| Engine::at(([127, 0, 0, 1], port).into()));
         let death = || EngineFailure {
             engine: Arc::clone(&engines[0]),

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::{Mutex, MutexGuard};
 use router_cost::{
-    AdapterId, Candidate, InFlightLoad, Load, Policy, PrefillEnd, QueuePrecedence, RequestLedger,
-    SelectionRequest, SentRequest, select, share_of_others,
+    AdapterId, Candidate, InFlightLoad, Load, Policy, PrefillEndReason, QueuePrecedence,
+    RequestLedger, SelectionRequest, SentRequest, select, share_of_others,
 };
-use router_monitor::{Engine, EngineId, KnownRequests, PollingGuard};
+use router_monitor::{Engine, EngineId, InFlightLoadSource, KeepPollingGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -52,7 +52,7 @@ pub(crate) struct InFlightGuard {
     is_prefilling: bool,
     /// The request was tried elsewhere first, so its time says nothing about this engine.
     has_moved: bool,
-    _polling: PollingGuard,
+    _polling: KeepPollingGuard,
 }
 
 impl InFlightTracker {
@@ -78,7 +78,7 @@ impl InFlightTracker {
     }
 }
 
-impl KnownRequests for InFlightTracker {
+impl InFlightLoadSource for InFlightTracker {
     fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlightLoad {
         let placement = Placement::whole(engine);
         let now = Instant::now().into_std();
@@ -290,13 +290,13 @@ impl InFlightGuard {
 
     /// A prefill endpoint computes the prompt, and this endpoint fetches the result.
     pub(crate) fn prefilled_elsewhere(&mut self) {
-        self.note(PrefillEnd::Untimed);
+        self.note(PrefillEndReason::Untimed);
     }
 
     /// A streamed answer has had its first token.
     pub(crate) fn first_token(&mut self) {
         if !self.has_moved && take(&mut self.is_prefilling) {
-            self.note(PrefillEnd::FirstToken);
+            self.note(PrefillEndReason::FirstToken);
         }
         self.end_prefill();
     }
@@ -313,14 +313,14 @@ impl InFlightGuard {
     /// The prompt has been computed, at an unknown time. Cheap after the first call.
     pub(crate) fn end_prefill(&mut self) {
         if take(&mut self.is_prefilling) {
-            self.note(PrefillEnd::Untimed);
+            self.note(PrefillEndReason::Untimed);
         }
     }
 
     /// The engine will not compute the prompt.
     pub(crate) fn refused(&mut self) {
         if take(&mut self.is_prefilling) {
-            self.note(PrefillEnd::Refused);
+            self.note(PrefillEndReason::Refused);
         }
     }
 
@@ -344,7 +344,7 @@ impl InFlightGuard {
         self.has_moved = true;
     }
 
-    fn note(&self, end: PrefillEnd) {
+    fn note(&self, end: PrefillEndReason) {
         let mut records = self.tracker.lock();
         records.ledger.end_prefill(self.number, end, records.now);
         self.tracker.changes.notify_one();

@@ -64,7 +64,7 @@ pub(super) struct ConfirmedPrefix {
 }
 
 /// An endpoint that the memory is asked about.
-pub(crate) struct RecallTarget<'a> {
+pub(crate) struct PrefixLookupEndpoint<'a> {
     pub(crate) engine: &'a Engine,
     pub(crate) placement: Placement,
     /// Only prefixes count that are pending, or had a first token within this time. With `None`, all count
@@ -165,12 +165,12 @@ impl PrefixMemory {
         self: &Arc<Self>,
         placement: Placement,
         hashes: Vec<u64>,
-    ) -> PrefixInUse {
+    ) -> InFlightPrefixGuard {
         let mut known = self.known();
         let hashes = known.sample_if_crowded(hashes);
         known.add_pending(placement, &hashes, Instant::now());
 
-        PrefixInUse {
+        InFlightPrefixGuard {
             memory: Arc::clone(self),
             placement,
             hashes,
@@ -182,14 +182,14 @@ impl PrefixMemory {
     pub(crate) fn recall<'a>(
         &self,
         prompt: &PromptHashes,
-        endpoints: impl Iterator<Item = RecallTarget<'a>>,
+        endpoints: impl Iterator<Item = PrefixLookupEndpoint<'a>>,
         now: Instant,
     ) -> Vec<RememberedMatch> {
         let known = self.known();
         let of_prefixes = known.of_prefixes(prompt);
         let of_id = known.of_id(prompt);
 
-        let recall_at = |endpoint: RecallTarget<'_>| {
+        let recall_at = |endpoint: PrefixLookupEndpoint<'_>| {
             let key = known.key(endpoint.placement);
             let age_max = endpoint
                 .computed_within
@@ -264,14 +264,14 @@ impl PrefixMemory {
 
 /// The keys of a request in flight. An engine cannot evict its prompt, so the keys age only once this is
 /// dropped. They are forgotten if it is dropped unconfirmed, or if the memory evicts them.
-pub(crate) struct PrefixInUse {
+pub(crate) struct InFlightPrefixGuard {
     memory: Arc<PrefixMemory>,
     placement: Placement,
     hashes: Vec<u64>,
     is_confirmed: bool,
 }
 
-impl PrefixInUse {
+impl InFlightPrefixGuard {
     pub(crate) fn placement(&self) -> Placement {
         self.placement
     }
@@ -313,7 +313,7 @@ impl PrefixInUse {
     }
 }
 
-impl Drop for PrefixInUse {
+impl Drop for InFlightPrefixGuard {
     fn drop(&mut self) {
         self.end(Instant::now());
     }
@@ -323,7 +323,7 @@ impl Drop for PrefixInUse {
 pub(crate) struct PendingPrefix {
     memory: Arc<PrefixMemory>,
     engine: Arc<Engine>,
-    prefix: PrefixInUse,
+    prefix: InFlightPrefixGuard,
     /// Its number among the [`RecentPrompts`], until it is confirmed.
     recent_number: Option<u64>,
     pub(crate) multimodal: Option<Box<PendingMultimodalItems>>,
@@ -384,7 +384,7 @@ impl PendingPrefix {
     }
 
     /// The engine has computed the prompt.
-    pub(crate) fn confirm(mut self, scorers: &Scorers) -> PrefixInUse {
+    pub(crate) fn confirm(mut self, scorers: &Scorers) -> InFlightPrefixGuard {
         if let Some(multimodal) = &self.multimodal {
             multimodal.received_by(self.prefix.placement.engine);
         }
@@ -410,7 +410,7 @@ impl PendingPrefix {
             permit.send(self.prefix.confirmed(&self.engine, now));
         }
 
-        PrefixInUse {
+        InFlightPrefixGuard {
             memory: Arc::clone(&self.memory),
             hashes: take(&mut self.prefix.hashes),
             ..self.prefix

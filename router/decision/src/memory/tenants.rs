@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::hash::{EnginesHash, TenantHash};
 use crate::updates::{UpdateNotifier, UpdateOrigin};
-use crate::{FlowControlSettings, KeyLimit, stable_hash};
+use crate::{ApiKeyRequestLimit, FlowControlSettings, stable_hash};
 
 /// Clients choose the tenants' names, so the number of means needs a limit.
 const MEANS_MAX: usize = 16_384;
@@ -36,7 +36,7 @@ pub(crate) struct TenantRequestTracker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LimitAccount {
     Tenant(TenantHash),
-    Key(KeyLimit),
+    Key(ApiKeyRequestLimit),
 }
 
 /// The tenants' limits, and the requests by the hash of a tenant or a key. One without requests has no entry.
@@ -196,7 +196,7 @@ impl TenantAllowance {
 }
 
 impl LimitAccount {
-    pub(crate) const UNLIMITED: Self = Self::Key(KeyLimit {
+    pub(crate) const UNLIMITED: Self = Self::Key(ApiKeyRequestLimit {
         key: 0,
         requests: NonZeroU32::MAX,
     });
@@ -205,7 +205,7 @@ impl LimitAccount {
     pub(crate) fn for_forwarded_requests(self) -> Self {
         match self {
             Self::Tenant(tenant) => Self::Tenant(TenantHash(stable_hash(&tenant))),
-            Self::Key(limit) => Self::Key(KeyLimit {
+            Self::Key(limit) => Self::Key(ApiKeyRequestLimit {
                 key: stable_hash(&limit.key),
                 ..limit
             }),

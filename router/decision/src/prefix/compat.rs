@@ -10,11 +10,11 @@ use proto_api::v1;
 const WHOLE_QUERIES: u32 = 1_000;
 
 #[derive(Default)]
-pub(super) struct OlderScorers {
+pub(super) struct OlderScorerFallback {
     whole_queries_left: AtomicU32,
 }
 
-impl OlderScorers {
+impl OlderScorerFallback {
     /// Whether the next query of a large pool must name all engines. Counts that query.
     pub(super) fn need_all_engines(&self) -> bool {
         let count_down = |left: u32| left.checked_sub(1);

@@ -3,13 +3,13 @@
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
-use router_discovery::{EstimatedRouting, Strategy};
+use router_discovery::{EstimatedRoutingParameters, Strategy};
 use router_openai::{ApiPath, truncated_to, with_hashed_multimodal_data};
 use tokio::time::Instant;
 
-use super::scored::{ScoredPrompt, TextMatch};
+use super::scored::{EstimatedRouteScores, ScoredPrompt};
 use super::{PrefixMatcher, compat};
-use crate::admit::Admitted;
+use crate::admit::AdmittedRequest;
 use crate::filter::Shortlist;
 use crate::memory::Placement;
 use crate::scorer_client::reason_of;
@@ -19,7 +19,7 @@ const MIB: f64 = (1 << 20) as f64;
 
 pub(super) struct Query<'a, 's> {
     matcher: &'a PrefixMatcher,
-    request: &'a Admitted<'a>,
+    request: &'a AdmittedRequest<'a>,
     /// Gets the best holders that a scorer finds in a large pool.
     shortlist: &'a mut Shortlist<'s>,
     uses_routes: bool,
@@ -28,7 +28,7 @@ pub(super) struct Query<'a, 's> {
 impl<'a, 's> Query<'a, 's> {
     pub(super) fn new(
         matcher: &'a PrefixMatcher,
-        request: &'a Admitted<'a>,
+        request: &'a AdmittedRequest<'a>,
         shortlist: &'a mut Shortlist<'s>,
     ) -> Self {
         Self {
@@ -282,23 +282,23 @@ impl<'a, 's> Query<'a, 's> {
     }
 
     /// Set if only the text is compared. A scheduler's token ids are compared with events in any mode.
-    fn estimated_routing(&self) -> Option<&EstimatedRouting> {
+    fn estimated_routing(&self) -> Option<&EstimatedRoutingParameters> {
         match self.request.strategy() {
             Strategy::Estimated(rules) if self.request.route.tokens.is_none() => Some(rules),
             _ => None,
         }
     }
 
-    fn text_match(&self, response: v1::ScoreResponse) -> TextMatch {
+    fn text_match(&self, response: v1::ScoreResponse) -> EstimatedRouteScores {
         // As a fallback, any match by text is better than none.
-        let rules = self
-            .estimated_routing()
-            .cloned()
-            .unwrap_or_else(|| EstimatedRouting {
-                threshold: 0.0,
-                ..Default::default()
-            });
+        let rules =
+            self.estimated_routing()
+                .cloned()
+                .unwrap_or_else(|| EstimatedRoutingParameters {
+                    threshold: 0.0,
+                    ..Default::default()
+                });
         let engines = self.shortlist.compared_engines();
-        TextMatch::new(response.endpoints, &self.request.hashes, rules, &engines)
+        EstimatedRouteScores::new(response.endpoints, &self.request.hashes, rules, &engines)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_api::v1;
-use router_discovery::EstimatedRouting;
+use router_discovery::EstimatedRoutingParameters;
 use router_monitor::{Engine, EngineId};
 use router_openai::MULTIMODAL_ITEM_BYTES;
 
@@ -42,7 +42,7 @@ pub(crate) struct ScoredPrompt {
     /// The matches at peers, from their samples of keys. A score's cluster is the peer's name.
     pub(crate) peers: Vec<v1::EndpointScore>,
     /// Set where tokens are unknown, or the index of some engine is incomplete.
-    pub(crate) text_match: Option<TextMatch>,
+    pub(crate) text_match: Option<EstimatedRouteScores>,
     /// Empty unless a scorer has traced the prompt's tokens.
     pub(crate) trace: v1::PrefixTrace,
     /// How long scorers took; `None` if none has answered.
@@ -113,7 +113,7 @@ impl ScoredPrompt {
         }
     }
 
-    pub(super) fn estimated(text_match: TextMatch, bytes: usize) -> Self {
+    pub(super) fn estimated(text_match: EstimatedRouteScores, bytes: usize) -> Self {
         Self {
             text_match: Some(text_match),
             ..Self::unscored(DecisionMode::Estimated, bytes)
@@ -175,18 +175,18 @@ fn current_clusters(response: &v1::ScoreResponse) -> Option<Vec<String>> {
 }
 
 /// The endpoints that were sent the same text before, by estimated routes.
-pub(crate) struct TextMatch {
-    pub(crate) rules: EstimatedRouting,
+pub(crate) struct EstimatedRouteScores {
+    pub(crate) rules: EstimatedRoutingParameters,
     pub(crate) holdings: ScoresByEndpoint,
     /// The largest share of the text that an eligible endpoint has seen.
     best_share: f64,
 }
 
-impl TextMatch {
+impl EstimatedRouteScores {
     pub(super) fn new(
         mut scores: Vec<v1::EndpointScore>,
         hashes: &PromptHashes,
-        rules: EstimatedRouting,
+        rules: EstimatedRoutingParameters,
         eligible: &[&Arc<Engine>],
     ) -> Self {
         scores.retain(compat::is_by_text_keys);

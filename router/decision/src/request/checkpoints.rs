@@ -121,14 +121,14 @@ fn stride(before: usize) -> usize {
 }
 
 #[derive(Default)]
-pub(super) struct Checkpoints {
+pub(super) struct CheckpointCollector {
     /// Keeps the texts of models, salts and tenants apart.
     pub(super) scope: u64,
     /// Each with its rank. Where there are too many, the highest ranks are dropped.
     ranked: Vec<(u32, PromptCheckpoint)>,
 }
 
-impl Checkpoints {
+impl CheckpointCollector {
     /// Whether the end of a part, after `end` bytes of the prompt, gets a checkpoint.
     pub(super) fn wants_end(&self, part: PromptSegment, end: usize) -> bool {
         let last_end = self.ranked.last().map_or(0, |(_, last)| last.end as usize);

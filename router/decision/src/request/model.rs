@@ -156,13 +156,13 @@ fn is_target(view: &PoolView, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use router_discovery::ModelRule;
+    use router_discovery::ModelRoutingRule;
 
     use super::*;
     use crate::stable_hash;
 
     fn view(targets: &[(&str, u32)]) -> PoolView {
-        let rule = ModelRule {
+        let rule = ModelRoutingRule {
             criticality: Criticality::Sheddable,
             targets: targets
                 .iter()
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!((only.target.as_str(), only.renamed), ("a", true));
         assert_eq!(only.criticality, Criticality::Sheddable);
 
-        let critical = ModelRule {
+        let critical = ModelRoutingRule {
             criticality: Criticality::Critical,
             targets: Vec::new(),
         };

@@ -23,11 +23,11 @@ use router_cost::ConversationHash;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::ParsedRequest;
-use super::checkpoints::{Checkpoints, PromptSegment};
+use super::checkpoints::{CheckpointCollector, PromptSegment};
 use crate::hash::{RequestHash, TenantHash};
 use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
-use router_openai::{BodyMember, MessagePosition};
+use router_openai::{BodyMemberName, ChatMessageSpan};
 
 /// Shorter prefixes are not hashed.
 const PREFIX_BYTES_MIN: usize = 256;
@@ -205,8 +205,8 @@ pub(crate) fn conversation_name<'a>(
     request: &'a ParsedRequest<'_>,
 ) -> Option<&'a str> {
     conversation_header(route)
-        .or_else(|| request.member(BodyMember::SessionId))
-        .or_else(|| request.member(BodyMember::CacheKey))
+        .or_else(|| request.member(BodyMemberName::SessionId))
+        .or_else(|| request.member(BodyMemberName::CacheKey))
 }
 
 fn id_in_header<'a>(route: &'a RouteRequest, name: &str) -> Option<&'a str> {
@@ -226,7 +226,7 @@ fn conversation_id(route: &RouteRequest, request: &ParsedRequest<'_>, scope: u64
 
 /// Where the user's messages before the first answer end. A long one after a short greeting belongs
 /// to them, because many conversations begin with the same greeting.
-fn opening_end(turns: &[MessagePosition], prompt: &Range<usize>) -> Option<usize> {
+fn opening_end(turns: &[ChatMessageSpan], prompt: &Range<usize>) -> Option<usize> {
     let turns = turns
         .iter()
         .filter(|turn| prompt.contains(&turn.at.start))
@@ -253,7 +253,7 @@ struct PrefixHasher {
     steps: Vec<PrefixHash>,
     keys_before_first_turn: usize,
     keys_before_last_part: usize,
-    checkpoints: Checkpoints,
+    checkpoints: CheckpointCollector,
 }
 
 impl PrefixHasher {
@@ -263,9 +263,9 @@ impl PrefixHasher {
 
         // The tags are bytes that no UTF-8 text has.
         for (tag, member) in [
-            (0xfa, BodyMember::Adapter),
-            (0xfb, BodyMember::Salt),
-            (0xfc, BodyMember::ExtraKey),
+            (0xfa, BodyMemberName::Adapter),
+            (0xfb, BodyMemberName::Salt),
+            (0xfc, BodyMemberName::ExtraKey),
         ] {
             if let Some(value) = request.member(member) {
                 self.state.update(&[tag]);
@@ -280,9 +280,9 @@ impl PrefixHasher {
         let (body, fields) = request.text()?;
 
         for (member, kind) in [
-            (BodyMember::Tools, PromptPart::Tool),
-            (BodyMember::System, PromptPart::System),
-            (BodyMember::Instructions, PromptPart::System),
+            (BodyMemberName::Tools, PromptPart::Tool),
+            (BodyMemberName::System, PromptPart::System),
+            (BodyMemberName::Instructions, PromptPart::System),
         ] {
             if let Some(range) = fields.at(member) {
                 let parts = PromptSegment::of(fields, range.clone(), kind);

@@ -48,7 +48,7 @@ impl RouteRequest {
         }
     }
 
-    pub(crate) fn key_limit(&self) -> Option<KeyLimit> {
+    pub(crate) fn key_limit(&self) -> Option<ApiKeyRequestLimit> {
         self.client.as_ref()?.limit
     }
 
@@ -82,7 +82,7 @@ pub struct KnownClient {
     pub tenant_name: Option<Arc<str>>,
     pub origin: ClientOrigin,
     /// Stands in place of the limits for tenants.
-    pub limit: Option<KeyLimit>,
+    pub limit: Option<ApiKeyRequestLimit>,
     /// `None`: that of the settings.
     pub ttft_objective: Option<Duration>,
     /// This request of the client has been through [`Decide::await_model`](crate::Decide::await_model).
@@ -102,7 +102,7 @@ pub enum ClientOrigin {
 
 /// An API key's own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct KeyLimit {
+pub struct ApiKeyRequestLimit {
     /// A hash of the key, which differs from that of any tenant.
     pub key: u64,
     /// Concurrent requests at all pickers together.

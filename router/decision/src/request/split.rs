@@ -7,7 +7,7 @@
 
 use memchr::memchr;
 use router_discovery::TargetModel;
-use router_openai::{ApiPath, BodyMember};
+use router_openai::{ApiPath, BodyMemberName};
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -58,8 +58,8 @@ fn first_turn_hash(request: &ParsedRequest<'_>) -> Option<u64> {
     };
 
     let parts = [
-        fields.at(BodyMember::System),
-        fields.at(BodyMember::Instructions),
+        fields.at(BodyMemberName::System),
+        fields.at(BodyMemberName::Instructions),
         Some(prompt.start..end),
     ];
     let hashes = parts

@@ -30,13 +30,13 @@ const PASSED_OVER: Backoff = Backoff {
 
 /// The exchange with one scorer.
 #[derive(Default)]
-struct SampleRelay {
+struct SampleRelayProgress {
     cursor: u64,
     failures: u32,
     retry_at: Option<Instant>,
 }
 
-impl SampleRelay {
+impl SampleRelayProgress {
     fn is_due(&self) -> bool {
         self.retry_at
             .is_none_or(|retry_at| retry_at <= Instant::now())
@@ -77,7 +77,7 @@ async fn run(
     cluster: Option<String>,
 ) {
     let picker = client.member.id();
-    let mut relays = HashMap::<String, SampleRelay>::new();
+    let mut relays = HashMap::<String, SampleRelayProgress>::new();
     let mut others_seen_at = Instant::now();
 
     loop {
@@ -96,7 +96,10 @@ async fn run(
         let chosen = nodes
             .iter()
             .filter(|node| {
-                node.is_available() && relays.get(&node.name).is_none_or(SampleRelay::is_due)
+                node.is_available()
+                    && relays
+                        .get(&node.name)
+                        .is_none_or(SampleRelayProgress::is_due)
             })
             .min_by_key(|node| stable_hash(&(group, &node.name)));
         let Some(node) = chosen else {

@@ -32,7 +32,7 @@ const RETRY: Backoff = Backoff {
     max: ATTEMPT_TIMEOUT,
 };
 
-pub(super) struct QueuedRecord {
+pub(super) struct QueuedRouteRecord {
     pub(super) request: v1::RecordRouteRequest,
     pub(super) since: Instant,
 }
@@ -40,7 +40,7 @@ pub(super) struct QueuedRecord {
 /// Sends queued records until `stop`. The remaining ones are lost.
 pub(super) async fn run(
     shared: Arc<ScorerClient>,
-    queue: mpsc::Receiver<QueuedRecord>,
+    queue: mpsc::Receiver<QueuedRouteRecord>,
     stop: CancellationToken,
 ) {
     let batches = stream::unfold(queue, |mut queue| async move {
@@ -57,7 +57,9 @@ pub(super) async fn run(
 }
 
 /// Waits for one record, and adds those that follow within [`BATCH_DELAY`].
-async fn next_batch(queue: &mut mpsc::Receiver<QueuedRecord>) -> Option<Vec<QueuedRecord>> {
+async fn next_batch(
+    queue: &mut mpsc::Receiver<QueuedRouteRecord>,
+) -> Option<Vec<QueuedRouteRecord>> {
     let mut batch = vec![queue.recv().await?];
     sleep(BATCH_DELAY).await;
 
@@ -67,7 +69,7 @@ async fn next_batch(queue: &mut mpsc::Receiver<QueuedRecord>) -> Option<Vec<Queu
     Some(batch)
 }
 
-async fn record_and_count(shared: Arc<ScorerClient>, waiting: QueuedRecord) {
+async fn record_and_count(shared: Arc<ScorerClient>, waiting: QueuedRouteRecord) {
     if record(&shared, waiting).await {
         shared.stats.recorded.inc();
     } else {
@@ -76,7 +78,7 @@ async fn record_and_count(shared: Arc<ScorerClient>, waiting: QueuedRecord) {
 }
 
 /// Whether a scorer accepted the record within its lifetime.
-async fn record(shared: &ScorerClient, waiting: QueuedRecord) -> bool {
+async fn record(shared: &ScorerClient, waiting: QueuedRouteRecord) -> bool {
     let lifetime = match waiting.request.lifetime_ms {
         0 => RECORD_TIMEOUT,
         millis => Duration::from_millis(u64::from(millis)),

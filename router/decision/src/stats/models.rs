@@ -59,11 +59,11 @@ pub struct StatsByModel {
     completion_tokens: ByModel<Counter>,
     first_token: ByModel<Histogram>,
     /// By label value.
-    known: Mutex<BTreeMap<String, LabeledModel>>,
+    known: Mutex<BTreeMap<String, ModelStatsEntry>>,
 }
 
 #[derive(Debug)]
-struct LabeledModel {
+struct ModelStatsEntry {
     stats: Arc<ModelStats>,
     used_at: Instant,
 }
@@ -135,10 +135,12 @@ impl StatsByModel {
             self.remove_series_of("");
         }
 
-        let labeled = known.entry(name).or_insert_with_key(|name| LabeledModel {
-            stats: Arc::new(self.series_of(name)),
-            used_at,
-        });
+        let labeled = known
+            .entry(name)
+            .or_insert_with_key(|name| ModelStatsEntry {
+                stats: Arc::new(self.series_of(name)),
+                used_at,
+            });
         labeled.used_at = used_at;
         Arc::clone(&labeled.stats)
     }
@@ -150,7 +152,7 @@ impl StatsByModel {
         } else {
             UNLISTED_TTL_WHEN_FULL
         };
-        let is_idle = |labeled: &LabeledModel| labeled.used_at.elapsed() >= ttl;
+        let is_idle = |labeled: &ModelStatsEntry| labeled.used_at.elapsed() >= ttl;
         let idle = known.iter().filter(|(_, labeled)| is_idle(labeled));
         let mut ended: Vec<_> = idle.map(|(name, _)| name.clone()).collect();
         drop(known);

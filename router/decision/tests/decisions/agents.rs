@@ -6,7 +6,7 @@ use common_live::LiveViewHub;
 use router_cost::Load;
 use router_decision::{End, RequestEvent, RouteRequest, Routed};
 use router_discovery::Strategy;
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use serde_json::json;
 
 use crate::eventually;
@@ -104,7 +104,7 @@ async fn agent_finds_its_last_turn_at_either_picker_in_small_and_large_pools() {
 #[tokio::test(start_paused = true)]
 async fn system_prompt_spreads_over_the_ranks_of_one_engine() {
     let [picker, _] = two_pickers(1).await;
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
     picker.sampled(&sample);
 

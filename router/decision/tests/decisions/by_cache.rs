@@ -10,8 +10,8 @@ use router_decision::{
     Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent,
     Role, RouteRequest, TenantHash,
 };
-use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
-use router_monitor::{EngineLoad, Outcome};
+use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
+use router_monitor::{EngineMetricsSample, Outcome};
 use router_openai::{Refused, RefusedKind};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,7 +37,7 @@ fn by_cache() -> FlowControlSettings {
 /// Pickers of one engine, which takes more than 8 s for a conversation's prompt.
 async fn pickers(count: usize, flow_control: FlowControlSettings) -> Vec<Picker> {
     let hub = LiveViewHub::new(drop);
-    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A]);
+    let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A]);
     let mut settings = PickerSettings {
         flow_control,
         ..PickerSettings::default()
@@ -70,7 +70,7 @@ async fn crowded(count: usize, flow_control: FlowControlSettings) -> Vec<Picker>
 
 fn set_cache(pickers: &[Picker], kv_tokens: u32) {
     for picker in pickers {
-        picker.sampled(&EngineLoad::of(Load {
+        picker.sampled(&EngineMetricsSample::of(Load {
             kv_tokens,
             ..Load::default()
         }));
@@ -237,7 +237,7 @@ async fn one_tenants_conversations_do_not_take_the_whole_queue() {
 #[tokio::test(start_paused = true)]
 async fn shedding_a_turn_does_not_lower_cache_demand() {
     let pickers = crowded(1, FlowControlSettings::default()).await;
-    pickers[0].sampled(&EngineLoad::of(Load {
+    pickers[0].sampled(&EngineMetricsSample::of(Load {
         waiting: 100,
         kv_tokens: SMALL_CACHE,
         ..Load::default()
@@ -256,7 +256,7 @@ async fn a_burst_does_not_overfill_the_caches_of_a_large_pool() {
     let addresses = Vec::from_iter((1..=100).map(|host| format!("10.0.0.{host}:8000")));
     let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
     let view = pool(
-        Strategy::Tracking(PreciseRoutingPolicy::default()),
+        Strategy::Tracking(DeclaredBlockHashing::default()),
         &addresses,
     );
     let mut settings = PickerSettings {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use router_cost::Load;
 use router_decision::{PickerSettings, REWRITE_HEADER, RouteRequest, Subset, SubsetEntry};
 use router_discovery::{PoolView, Rewrites, Strategy};
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use serde_json::{Value, json};
 
 use crate::eventually;
@@ -113,7 +113,7 @@ async fn queued_request_changes_its_canary_target_when_the_engine_leaves() {
     let mut settings = PickerSettings::default();
     settings.flow_control.enabled = true;
     let picker = splitting(&weights, settings);
-    picker.sampled(&EngineLoad::of(Load {
+    picker.sampled(&EngineMetricsSample::of(Load {
         waiting: 50,
         running: 256,
         kv_usage: 1.0,
@@ -135,7 +135,7 @@ async fn queued_request_changes_its_canary_target_when_the_engine_leaves() {
                 .any(|queued| queued.model == "v1")
         };
         eventually("wait for the other target", waits_for_v1).await;
-        picker.sampled(&EngineLoad::of(Load::default()));
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
     };
     let (target, ()) = tokio::join!(target(&picker, chat()), leaving);
     assert_eq!(target, "v1");

@@ -2,7 +2,7 @@
 
 use proto_api::v1;
 use router_decision::RequestEvent;
-use router_discovery::{EstimatedRouting, Strategy};
+use router_discovery::{EstimatedRoutingParameters, Strategy};
 
 use crate::eventually;
 use crate::pool::{Picker, new_chat, patient, pool, post};
@@ -29,7 +29,10 @@ fn answer(endpoints: Vec<v1::EndpointScore>) -> Does {
 }
 
 async fn picker(scorer: &ScorerDouble) -> Picker {
-    let view = pool(Strategy::Estimated(EstimatedRouting::default()), &[A, B]);
+    let view = pool(
+        Strategy::Estimated(EstimatedRoutingParameters::default()),
+        &[A, B],
+    );
     Picker::with(view, &[scorer], patient())
 }
 

@@ -14,7 +14,7 @@ use futures::future::{join, join_all};
 use router_cost::Load;
 use router_decision::{Decide, FlowControlSettings, PickerSettings, RouteRequest};
 use router_discovery::{PoolView, Strategy};
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use router_openai::{Headers, Refused, RefusedKind};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -80,7 +80,7 @@ impl Fleet {
 
 impl Engine {
     fn report(&self, to: &router_monitor::Engine) {
-        to.sampled(EngineLoad::of(Load {
+        to.sampled(EngineMetricsSample::of(Load {
             waiting: self.waiting.load(Ordering::Relaxed) as u32,
             running: self.running.load(Ordering::Relaxed) as u32,
             ..Load::default()
@@ -364,7 +364,7 @@ async fn request_queues_until_an_empty_pool_gets_an_engine() {
         sleep(Duration::from_secs(30)).await;
         let view = pool(Strategy::LoadOnly, &[A]);
         picker.view.send_replace(Arc::new(view));
-        picker.sampled(&EngineLoad::of(Load::default()));
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
     };
     let (routed, ()) = join(picker.decider.decide(chat()), appear).await;
     assert!(routed.is_ok());
@@ -402,7 +402,7 @@ async fn in_flight_prompts_missing_from_metrics_use_capacity() {
     let burst = (0..10).map(|_| picker.decider.decide(post("/v1/completions", &body)));
     let sampling = async {
         sleep(Duration::from_secs(1)).await;
-        picker.sampled(&EngineLoad::of(Load::default()));
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
     };
 
     sleep(Duration::from_millis(1)).await;

@@ -12,7 +12,7 @@ use router_decision::{
     DecisionMode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
 };
 use router_discovery::Strategy;
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -235,7 +235,7 @@ async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cac
                  vllm:request_prefill_kv_computed_tokens_sum {tokens}\n\
                  {more_metrics}\n"
             );
-            let mut sample = EngineLoad::parse(&text).unwrap();
+            let mut sample = EngineMetricsSample::parse(&text).unwrap();
             sample.sampled_at = sampled_at;
             picker.sampled(&sample);
         };

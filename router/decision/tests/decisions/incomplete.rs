@@ -3,7 +3,7 @@
 use proto_api::v1::{self, LearningPhase, Trust};
 use router_cost::Load;
 use router_decision::{RequestEvent, TokenPrompt};
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 
 use crate::eventually;
 use crate::pool::{endpoint_score, new_chat, post, score_response};
@@ -101,7 +101,7 @@ async fn an_engine_that_has_published_nothing_gets_estimated_routes() {
     let picker = precise(&scorer, &[A, B]);
 
     // The port serves one rank of a larger engine.
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks = vec![(3, Load::default())];
     picker.engine(B).sampled(sample);
 

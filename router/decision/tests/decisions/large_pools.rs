@@ -9,7 +9,7 @@ use router_decision::{
     PickerSettings, REGIONS_HEADER, RequestEvent, RouteRequest, Subset, SubsetEntry,
 };
 use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
-use router_monitor::{EngineLoad, Outcome};
+use router_monitor::{EngineMetricsSample, Outcome};
 use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{Picker, chat, endpoint_score, patient, pool, post, score_response};
@@ -46,8 +46,8 @@ fn questions(scorer: &ScorerDouble) -> Vec<(usize, u32)> {
         .collect()
 }
 
-fn waiting(waiting: u32) -> EngineLoad {
-    EngineLoad::of(Load {
+fn waiting(waiting: u32) -> EngineMetricsSample {
+    EngineMetricsSample::of(Load {
         waiting,
         ..Load::default()
     })

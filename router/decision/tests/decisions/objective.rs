@@ -8,7 +8,7 @@ use futures::future::join_all;
 use router_cost::Load;
 use router_decision::{End, KnownClient, PickerSettings, RequestEvent, RouteRequest};
 use router_discovery::{PoolView, Strategy};
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use router_openai::{Headers, RefusedKind};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,7 +28,7 @@ fn with_objective(seconds: u64) -> PickerSettings {
 
 fn picker(settings: PickerSettings) -> Picker {
     let picker = Picker::with(pool(Strategy::LoadOnly, &[ENGINE]), &[], settings);
-    picker.sampled(&EngineLoad::of(Load::default()));
+    picker.sampled(&EngineMetricsSample::of(Load::default()));
     picker
 }
 
@@ -135,7 +135,7 @@ async fn the_queue_refuses_at_once_where_it_can_predict_and_otherwise_at_the_obj
     assert_eq!(began.elapsed().as_secs(), 5);
 
     drop(earlier);
-    picker.sampled(&EngineLoad::of(Load {
+    picker.sampled(&EngineMetricsSample::of(Load {
         running: 2,
         waiting: 4,
         kv_usage: 0.9,
@@ -154,7 +154,7 @@ async fn the_predicted_wait_is_the_same_at_every_picker() {
         [(); 2].map(|()| joined(&hub, pool(Strategy::LoadOnly, &[ENGINE]), settings.clone()));
     hear_each_other(&pickers).await;
     for picker in &pickers {
-        picker.sampled(&EngineLoad::of(Load {
+        picker.sampled(&EngineMetricsSample::of(Load {
             running: 8,
             kv_usage: 0.95,
             ..Load::default()
@@ -196,13 +196,15 @@ async fn busy_prefill_engines_stop_only_long_prompts() {
             ..pool(Strategy::LoadOnly, &[ENGINE])
         };
         let picker = Picker::with(view, &[], settings);
-        picker.sampled(&EngineLoad::of(Load::default()));
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
 
         let _earlier = picker.route(long_prompt()).await.unwrap();
-        picker.engine(PREFILL).sampled(EngineLoad::of(Load {
-            waiting,
-            ..Load::default()
-        }));
+        picker
+            .engine(PREFILL)
+            .sampled(EngineMetricsSample::of(Load {
+                waiting,
+                ..Load::default()
+            }));
         assert_eq!(refusal(&picker, long_prompt()).await, LATE);
         assert_eq!(refusal(&picker, prompt(10, true)).await, None);
     }
@@ -229,7 +231,7 @@ async fn a_queue_for_lora_slots_sheds_only_adapters() {
     };
 
     let _waiting = join_all((0..6).map(|_| picker.route(sheddable("law")))).await;
-    picker.sampled(&EngineLoad::of(Load {
+    picker.sampled(&EngineMetricsSample::of(Load {
         waiting: 6,
         deferred: 6,
         ..Load::default()
@@ -250,7 +252,7 @@ async fn ttft_refusal_of_a_high_priority_keeps_lower_priorities_queued() {
     let _flood = join_all((0..4).map(|_| picker.route(prompt(10, true)))).await;
     for _ in 0..5 {
         sleep(Duration::from_secs(1)).await;
-        picker.sampled(&EngineLoad::of(Load {
+        picker.sampled(&EngineMetricsSample::of(Load {
             running: 2,
             waiting: 2,
             ..Load::default()

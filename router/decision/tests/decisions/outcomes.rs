@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use router_decision::{End, RequestEvent};
-use router_discovery::{PeerSettings, PoolEndpoint, PreciseRoutingPolicy, Strategy};
+use router_discovery::{DeclaredBlockHashing, PeerSettings, PoolEndpoint, Strategy};
 use router_monitor::Engine;
 use router_openai::{RefusedKind, Usage};
 
@@ -26,7 +26,7 @@ fn usage(cached: u64) -> Option<Usage> {
 async fn picker() -> (Picker, ScorerDouble) {
     let answer = score_response(vec![endpoint_score(A, 0, 50), endpoint_score(B, 0, 10)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
-    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A, B]);
+    let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A, B]);
     let options = router_decision::PickerSettings {
         choices: 2,
         ..patient()
@@ -116,7 +116,7 @@ async fn every_scorer_can_explain_a_decision_before_and_after_its_end() {
         ScorerDouble::start(answer.clone()).await,
         ScorerDouble::start(answer).await,
     ];
-    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A, B]);
+    let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A, B]);
     let picker = Picker::with(view, &scorers.each_ref(), patient());
 
     let mut observer = picker.route(chat()).await.ok().unwrap().observer;
@@ -177,7 +177,7 @@ async fn failed_request_updates_its_reported_decision_with_status_and_reason() {
 #[tokio::test]
 async fn the_answer_of_a_peer_is_compared_with_no_prediction() {
     let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
-    let mut view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[]);
+    let mut view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[]);
     let peer = PeerSettings {
         name: "far".to_owned(),
         url: A.to_owned(),

@@ -1,6 +1,6 @@
 //! Requests from a gateway that sends no path.
 
-use router_discovery::{PreciseRoutingPolicy, Strategy};
+use router_discovery::{DeclaredBlockHashing, Strategy};
 use router_openai::Headers;
 
 use crate::pool::{Picker, endpoint_score, patient, pool, post, score_response};
@@ -13,7 +13,7 @@ async fn request_without_a_path_is_routed_by_prefix_for_every_api() {
     let answer = score_response(vec![endpoint_score(ENGINES[1], 0, 60)]);
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
     let view = pool(
-        Strategy::Tracking(PreciseRoutingPolicy::default()),
+        Strategy::Tracking(DeclaredBlockHashing::default()),
         &ENGINES,
     );
     let picker = Picker::with(view, &[&scorer], patient());

@@ -11,7 +11,7 @@ use router_decision::{
 };
 use router_discovery::{PoolEndpoint, PoolView, Strategy};
 use router_monitor::Outcome;
-use router_monitor::{Engine, EngineLoad, Engines, MonitorSettings};
+use router_monitor::{Engine, EngineMetricsSample, Engines, MonitorSettings};
 use router_openai::{Headers, Refused};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -87,7 +87,7 @@ impl Picker {
     }
 
     /// Every engine reports this sample.
-    pub(crate) fn sampled(&self, sample: &EngineLoad) {
+    pub(crate) fn sampled(&self, sample: &EngineMetricsSample) {
         for engine in self.engines.current().all() {
             engine.sampled(sample.clone());
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use common_engine::EngineKind;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
-use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
-use router_monitor::EngineLoad;
+use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
+use router_monitor::EngineMetricsSample;
 use router_openai::{Headers, RefusalResponse};
 use tokio::time::Instant;
 
@@ -36,7 +36,7 @@ async fn with_ranks(held: &[(&str, u32, u32)], settings: PickerSettings) -> (Pic
         .map(|(at, rank, blocks)| endpoint_score(at, *rank, *blocks));
     let answer = score_response(held.collect());
     let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
-    let strategy = Strategy::Tracking(PreciseRoutingPolicy::default());
+    let strategy = Strategy::Tracking(DeclaredBlockHashing::default());
     let view = PoolView {
         prefill_endpoints: pool(Strategy::LoadOnly, &PREFILL).endpoints,
         ..pool(strategy, &DECODE)
@@ -94,7 +94,7 @@ async fn prefill_endpoint_that_is_named_but_stays_idle_is_flagged_as_bypassed() 
         let engines = PREFILL.map(|address| picker.engine(address));
         let is_bypassed_after = |load: Load| {
             for engine in &engines {
-                let mut sample = EngineLoad::of(load);
+                let mut sample = EngineMetricsSample::of(load);
                 sample.sampled_at = Instant::now() + Duration::from_secs(60);
                 engine.sampled(sample);
             }
@@ -276,7 +276,7 @@ async fn behind_a_sidecar_only_sglang_gets_a_prefill_engine_for_a_short_prompt()
             ..patient()
         };
         let picker = Picker::with(view, &[], settings);
-        picker.sampled(&EngineLoad::of(Load::default()));
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
         list_roots(&picker, kind);
 
         let routed = routed(&picker).await;

@@ -1,10 +1,10 @@
 //! Data-parallel ranks as candidates.
 
-use common_engine::{EngineIdentity, EngineKind, TransferRole};
+use common_engine::{EngineKind, EngineReportedConfig, TransferRole};
 use router_cost::Load;
 use router_decision::{End, RequestEvent, Routed};
-use router_discovery::{PreciseRoutingPolicy, Strategy};
-use router_monitor::EngineLoad;
+use router_discovery::{DeclaredBlockHashing, Strategy};
+use router_monitor::EngineMetricsSample;
 
 use crate::pool::{Picker, STALE_AFTER, chat, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::ScorerDouble;
@@ -14,14 +14,14 @@ const A: &str = "10.0.0.1:8000";
 
 /// One engine whose metrics name these ranks, each with its waiting requests.
 fn picker(scorer: &ScorerDouble, ranks: &[(u32, u32)]) -> Picker {
-    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A]);
+    let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A]);
     let picker = Picker::with(view, &[scorer], patient());
     let load = |waiting| Load {
         waiting,
         running: waiting,
         ..Load::default()
     };
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks = ranks.iter().map(|(at, n)| (*at, load(*n))).collect();
     picker.sampled(&sample);
     picker
@@ -64,9 +64,9 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
     answer.route_keys.clear();
     let scorer = answering(answer).await;
     let picker = picker(&scorer, &[]);
-    picker.engine(A).identified(EngineIdentity {
+    picker.engine(A).identified(EngineReportedConfig {
         ranks: 0..4,
-        ..EngineIdentity::default()
+        ..EngineReportedConfig::default()
     });
 
     let mut in_flight = Vec::new();
@@ -90,7 +90,7 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
 async fn ranks_of_an_outdated_sample_are_still_named() {
     let scorer = answering(score_response(vec![endpoint_score(A, 2, 40)])).await;
     let picker = picker(&scorer, &[]);
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks = (0..4).map(|rank| (rank, Load::default())).collect();
     sample.sampled_at -= 2 * STALE_AFTER;
 
@@ -127,10 +127,10 @@ async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
         ("0.33.0", responses(), true),
     ] {
         let picker = picker(&scorer, &[(0, 0), (1, 0)]);
-        picker.engine(A).identified(EngineIdentity {
+        picker.engine(A).identified(EngineReportedConfig {
             kind: EngineKind::Vllm,
             version: Some(version.to_owned()),
-            ..EngineIdentity::default()
+            ..EngineReportedConfig::default()
         });
 
         let routed = picker.route(request).await.ok().unwrap();
@@ -146,11 +146,11 @@ async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
         endpoint_score(B, 0, 0),
     ]))
     .await;
-    let view = pool(Strategy::Tracking(PreciseRoutingPolicy::default()), &[A, B]);
+    let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A, B]);
     let picker = Picker::with(view, &[&scorer], patient());
-    let decodes = EngineIdentity {
+    let decodes = EngineReportedConfig {
         role: Some(TransferRole::Decode),
-        ..EngineIdentity::default()
+        ..EngineReportedConfig::default()
     };
 
     picker.engine(A).identified(decodes.clone());

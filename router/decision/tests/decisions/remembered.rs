@@ -6,8 +6,8 @@ use std::time::Duration;
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent};
-use router_discovery::{EstimatedRouting, PreciseRoutingPolicy, Strategy};
-use router_monitor::EngineLoad;
+use router_discovery::{DeclaredBlockHashing, EstimatedRoutingParameters, Strategy};
+use router_monitor::EngineMetricsSample;
 use router_openai::Headers;
 use tonic::Code;
 
@@ -22,7 +22,7 @@ const B: &str = "10.0.0.2:8000";
 const CONVERSATIONS: usize = 20;
 
 fn tracking() -> Strategy {
-    Strategy::Tracking(PreciseRoutingPolicy::default())
+    Strategy::Tracking(DeclaredBlockHashing::default())
 }
 
 /// Where a turn went. The engine has answered it.
@@ -52,7 +52,10 @@ async fn staying(picker: &Picker, change: impl FnOnce()) -> usize {
 
 #[tokio::test]
 async fn affinity_survives_a_scorer_outage() {
-    for strategy in [tracking(), Strategy::Estimated(EstimatedRouting::default())] {
+    for strategy in [
+        tracking(),
+        Strategy::Estimated(EstimatedRoutingParameters::default()),
+    ] {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(score_response(Vec::new())))).await;
         let view = pool(strategy, &[A, B]);
         let picker = Picker::with(view, &[&scorer], patient());
@@ -96,7 +99,7 @@ async fn affinity_survives_relisting_but_not_an_engine_restart() {
     for restarted in [false, true] {
         let picker = Picker::with(pool(tracking(), &[A, B]), &[], patient());
         let started = |at| {
-            let mut sample = EngineLoad::of(Load::default());
+            let mut sample = EngineMetricsSample::of(Load::default());
             sample.process_start_ms = Some(at);
             picker.sampled(&sample);
         };

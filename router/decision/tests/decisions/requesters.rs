@@ -3,7 +3,7 @@
 use proto_api::label_of_conversation_id;
 use proto_api::v1::Decision;
 use router_decision::{KnownClient, RouteRequest};
-use router_discovery::{PreciseRoutingPolicy, Strategy};
+use router_discovery::{DeclaredBlockHashing, Strategy};
 use router_openai::Headers;
 
 use crate::eventually;
@@ -23,7 +23,7 @@ async fn reported(strategy: Strategy, request: RouteRequest) -> Decision {
 }
 
 fn tracking() -> Strategy {
-    Strategy::Tracking(PreciseRoutingPolicy::default())
+    Strategy::Tracking(DeclaredBlockHashing::default())
 }
 
 fn with_headers(body: &str) -> RouteRequest {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use router_cost::Load;
 use router_decision::{DecisionMode, PickerSettings, Subset, SubsetEntry};
-use router_discovery::{Criticality, ModelRule, PoolView, Strategy, TargetModel};
-use router_monitor::EngineLoad;
+use router_discovery::{Criticality, ModelRoutingRule, PoolView, Strategy, TargetModel};
+use router_monitor::EngineMetricsSample;
 use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{Picker, chat, pool, post};
@@ -89,7 +89,7 @@ fn with_model(criticality: Criticality, target: &str) -> PoolView {
         name: target.to_owned(),
         weight: 1,
     }];
-    let rule = ModelRule {
+    let rule = ModelRoutingRule {
         criticality,
         targets,
     };
@@ -208,7 +208,7 @@ async fn only_sheddable_requests_are_shed_when_all_are_saturated() {
     ] {
         let view = with_model(criticality, "m");
         let picker = Picker::with(view, &[], PickerSettings::default());
-        picker.sampled(&EngineLoad::of(Load {
+        picker.sampled(&EngineMetricsSample::of(Load {
             waiting: 50,
             running: 256,
             kv_usage: 1.0,

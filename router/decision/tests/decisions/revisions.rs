@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use common_engine::{EngineIdentity, EngineKind, WeightsRevision};
+use common_engine::{EngineKind, EngineReportedConfig, WeightsRevision};
 use router_cost::Load;
 use router_decision::{PREFILL_HEADER, PickerSettings, Routed};
 use router_discovery::{PoolEndpoint, PoolView, Strategy};
-use router_monitor::{Engine, EngineLoad};
+use router_monitor::{Engine, EngineMetricsSample};
 
 use crate::pool::{Picker, chat, pool};
 
@@ -62,7 +62,7 @@ fn fleet(kind: EngineKind, transfers_kv: bool, prefill: &[Weights], decode: &[We
     };
     let picker = Picker::with(view, &[], settings);
 
-    picker.sampled(&EngineLoad::of(Load::default()));
+    picker.sampled(&EngineMetricsSample::of(Load::default()));
     list_roots(&picker, kind);
     picker
 }
@@ -137,7 +137,7 @@ async fn a_decode_engine_that_joins_waits_for_its_first_check() {
     let picker = fleet(EngineKind::Sglang, true, &[HERE], &[HERE, THERE]);
     picker
         .engine("10.0.0.1:8000")
-        .identified(EngineIdentity::default());
+        .identified(EngineReportedConfig::default());
     assert_pairs_match(&picker).await;
 }
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineIdentity, EngineKind};
+use common_engine::{EngineKind, EngineReportedConfig};
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
 use router_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use router_openai::{Headers, Usage};
 use router_pick_api::{PickHandler, PickRights};
 use serde_json::Value;
@@ -51,7 +51,7 @@ async fn fetching(
     settings.policy.prefill_rate = 2_000;
     change(&mut settings);
     let picker = Picker::with(view, &[&scorer], settings);
-    picker.sampled(&EngineLoad::of(Load::default()));
+    picker.sampled(&EngineMetricsSample::of(Load::default()));
     (picker, scorer)
 }
 
@@ -60,7 +60,9 @@ fn queue(picker: &Picker, address: &str, waiting: u32) {
         waiting,
         ..Load::default()
     };
-    picker.engine(address).sampled(EngineLoad::of(load));
+    picker
+        .engine(address)
+        .sampled(EngineMetricsSample::of(load));
 }
 
 /// The first choice, and the address at which it is to fetch.
@@ -141,7 +143,7 @@ async fn kv_fetch_uses_only_sources_with_the_best_matching_model_weights() {
         let (picker, _scorer) = fetching(view, vec![holding(HOLDER, 0)], |_| {}).await;
         list_roots(&picker, EngineKind::Vllm);
         for engine in picker.engines.current().all() {
-            engine.identified(EngineIdentity::default());
+            engine.identified(EngineReportedConfig::default());
         }
 
         let (_, source) = way(&picker, chat()).await;
@@ -296,7 +298,7 @@ async fn kv_source_is_never_the_fetching_engines_own_port() {
 
     let held = vec![holding(HOLDER, 0), endpoint_score(HOLDER, 1, 0)];
     let (picker, _scorer) = fetching(view(&[HOLDER], &[]), held, |_| ()).await;
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     let busy = Load {
         waiting: 50,
         ..Load::default()

@@ -8,7 +8,7 @@ use proto_api::v1;
 use router_decision::{
     DecisionMode, End, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry,
 };
-use router_discovery::{PreciseRoutingPolicy, Strategy};
+use router_discovery::{DeclaredBlockHashing, Strategy};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
@@ -24,7 +24,7 @@ const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
 
 fn tracking() -> Strategy {
-    Strategy::Tracking(PreciseRoutingPolicy::default())
+    Strategy::Tracking(DeclaredBlockHashing::default())
 }
 
 pub(crate) fn precise(scorer: &ScorerDouble, addresses: &[&str]) -> Picker {
@@ -426,7 +426,7 @@ async fn endpoint_that_leaves_during_scoring_is_not_picked() {
 async fn block_size_mismatch_with_the_policy_is_counted() {
     let scorer = answering(score_response(vec![endpoint_score(A, 0, 1)])).await;
     let mut view = pool(tracking(), &[A]);
-    view.strategy = Strategy::Tracking(PreciseRoutingPolicy {
+    view.strategy = Strategy::Tracking(DeclaredBlockHashing {
         block_size: Some(64),
         ..Default::default()
     });

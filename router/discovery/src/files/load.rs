@@ -9,7 +9,7 @@ use super::FileSettings;
 use super::missing::MissingFiles;
 use super::read::FileContent;
 use crate::manifest::{
-    Document, ManifestError, ManifestErrors, ManifestOrigin, ParsedDocument, PoolChoice,
+    Document, ManifestError, ManifestErrors, ManifestOrigin, ParsedDocument, PoolNameFilter,
     ResolvedPool, documents, is_about_routing, read_object, resolve,
 };
 
@@ -100,7 +100,7 @@ fn load_all(
     }
     log_skipped(skipped);
 
-    let choice = PoolChoice {
+    let choice = PoolNameFilter {
         name: settings.pool_name.clone(),
         namespace: settings.pool_namespace.clone(),
     };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::KubernetesSettings;
 use super::follow::WatchedObject;
 use crate::manifest::{
-    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRules, Readiness,
+    InferencePool, Kind, ManifestError, ManifestErrors, PoolGroup, PoolRoutingRules, Readiness,
     ResolvedEndpoint, ResolvedPool, Resource, ResourceName, Spec, add_workers, endpoints_of,
     rules_of,
 };
@@ -20,7 +20,7 @@ pub(super) struct KubernetesObjectCache {
     /// Has an entry for each followed kind.
     objects: BTreeMap<Kind, ObjectsOfKind>,
     /// The last valid rules.
-    rules: PoolRules,
+    rules: PoolRoutingRules,
     /// Set once every kind has settled and the pool exists. Never reset.
     pub(super) synced: bool,
 }
@@ -68,7 +68,7 @@ impl KubernetesObjectCache {
             configured: settings.pods.clone().map(configured),
             pool,
             objects: BTreeMap::new(),
-            rules: PoolRules::default(),
+            rules: PoolRoutingRules::default(),
             synced: false,
         }
     }
@@ -195,7 +195,7 @@ impl KubernetesObjectCache {
             .collect();
 
         let mut endpoints = BTreeMap::new();
-        let mut rules = Ok(PoolRules::default());
+        let mut rules = Ok(PoolRoutingRules::default());
         if let Some(pool) = self.pool() {
             endpoints = self.endpoints(pool);
             rules = rules_of(pool, self.valid_resources());

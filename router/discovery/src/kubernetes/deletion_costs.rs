@@ -94,7 +94,7 @@ pub(super) struct CostWriter {
     pub(super) error: Option<SourceError>,
 }
 
-pub(super) enum CostEvent {
+pub(super) enum PatchRoundEvent {
     RoundDue,
     RoundEnded,
 }
@@ -110,16 +110,16 @@ impl CostWriter {
     }
 
     /// Never completes while no round runs and no costs are sent. Safe to cancel.
-    pub(super) async fn next(&mut self) -> CostEvent {
+    pub(super) async fn next(&mut self) -> PatchRoundEvent {
         if let Some(Ok(result)) = self.round.join_next().await {
             self.note(result);
-            return CostEvent::RoundEnded;
+            return PatchRoundEvent::RoundEnded;
         }
 
         if let Some(wanted) = &mut self.wanted
             && wanted.changed().await.is_ok()
         {
-            return CostEvent::RoundDue;
+            return PatchRoundEvent::RoundDue;
         }
         std::future::pending().await
     }

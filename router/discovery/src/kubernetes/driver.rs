@@ -13,9 +13,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::KubernetesSettings;
 use super::cluster::KubernetesObjectCache;
-use super::deletion_costs::{CostEvent, CostWriter};
+use super::deletion_costs::{CostWriter, PatchRoundEvent};
 use super::follow::{ResourceChange, ResourceWatcher, WatchProgress};
-use super::pod_checks::{CONCURRENT_CHECKS_MAX, PodChecks, PodVerdict};
+use super::pod_checks::{CONCURRENT_CHECKS_MAX, DepartedPodStatus, PodChecks};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
 use crate::manifest::{Kind, ManifestErrors, ResolvedPool, ResourceName, selector_of_sets};
 use crate::source::{Discovery, PoolViewSender, SourceError};
@@ -132,8 +132,8 @@ impl KubernetesDriver {
                 _ = ticks.tick() => self.check_departures(),
                 (gone, verdict) = self.checks.next() => self.on_verdict(gone, &verdict),
                 event = self.costs.next() => match event {
-                    CostEvent::RoundDue => self.patch_deletion_costs(),
-                    CostEvent::RoundEnded => self.publish_errors(),
+                    PatchRoundEvent::RoundDue => self.patch_deletion_costs(),
+                    PatchRoundEvent::RoundEnded => self.publish_errors(),
                 },
             }
         }
@@ -316,7 +316,7 @@ impl KubernetesDriver {
         }
     }
 
-    fn on_verdict(&mut self, gone: Departure, verdict: &PodVerdict) {
+    fn on_verdict(&mut self, gone: Departure, verdict: &DepartedPodStatus) {
         let now = Instant::now();
         // During the check the endpoint may have returned, or the API server become unreachable.
         if !self.is_up_to_date() || !self.tracker.is_due(now, gone.address) {
@@ -324,14 +324,14 @@ impl KubernetesDriver {
         }
 
         match verdict {
-            PodVerdict::Gone => {
+            DepartedPodStatus::Gone => {
                 tracing::info!(endpoint = %gone.address, name = gone.name, "endpoint gone for good");
                 if !self.tracker.send(&self.queue, gone) {
                     return;
                 }
             }
-            PodVerdict::Elsewhere => self.tracker.postpone(now, gone.address),
-            PodVerdict::Unknown => self.tracker.restart_grace(now),
+            DepartedPodStatus::Elsewhere => self.tracker.postpone(now, gone.address),
+            DepartedPodStatus::Unknown => self.tracker.restart_grace(now),
         }
         self.start_checks(now);
     }

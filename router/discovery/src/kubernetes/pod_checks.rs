@@ -19,7 +19,7 @@ pub(super) const CONCURRENT_CHECKS_MAX: usize = 8;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of an endpoint that has left the pool.
-pub(super) enum PodVerdict {
+pub(super) enum DepartedPodStatus {
     /// Its pod is gone, or has another address.
     Gone,
     /// The pod still runs and keeps its cache. It left the pool, or the pool was deleted.
@@ -31,7 +31,7 @@ pub(super) enum PodVerdict {
 /// The checks in flight.
 #[derive(Default)]
 pub(super) struct PodChecks {
-    tasks: JoinSet<(Departure, PodVerdict)>,
+    tasks: JoinSet<(Departure, DepartedPodStatus)>,
     addresses: BTreeSet<SocketAddr>,
 }
 
@@ -41,17 +41,21 @@ impl PodChecks {
         self.spawn(gone.clone(), check(pods.clone(), gone));
     }
 
-    fn spawn(&mut self, gone: Departure, check: impl Future<Output = PodVerdict> + Send + 'static) {
+    fn spawn(
+        &mut self,
+        gone: Departure,
+        check: impl Future<Output = DepartedPodStatus> + Send + 'static,
+    ) {
         if self.addresses.len() < CONCURRENT_CHECKS_MAX && self.addresses.insert(gone.address) {
             // A check that panics must still give a verdict, which frees its address and slot.
             let caught = AssertUnwindSafe(check).catch_unwind();
-            let task = caught.map(|verdict| (gone, verdict.unwrap_or(PodVerdict::Unknown)));
+            let task = caught.map(|verdict| (gone, verdict.unwrap_or(DepartedPodStatus::Unknown)));
             self.tasks.spawn(task);
         }
     }
 
     /// The next verdict. Never completes while no check is running.
-    pub(super) async fn next(&mut self) -> (Departure, PodVerdict) {
+    pub(super) async fn next(&mut self) -> (Departure, DepartedPodStatus) {
         // A task fails only if the runtime shuts down.
         let Some(Ok((gone, verdict))) = self.tasks.join_next().await else {
             return std::future::pending().await;
@@ -61,21 +65,23 @@ impl PodChecks {
     }
 }
 
-async fn check(pods: Api<DynamicObject>, gone: Departure) -> PodVerdict {
+async fn check(pods: Api<DynamicObject>, gone: Departure) -> DepartedPodStatus {
     let (namespace, name) = gone.name.split_once('/').unwrap_or_default();
     let pod = match timeout(CHECK_TIMEOUT, pods.get_opt(name)).await {
         Ok(Ok(pod)) => pod.map(|pod| read(Kind::Pod, namespace, &pod)),
         Ok(Err(error)) => {
             tracing::debug!(name, %error, "cannot ask whether the pod is there");
-            return PodVerdict::Unknown;
+            return DepartedPodStatus::Unknown;
         }
-        Err(_) => return PodVerdict::Unknown,
+        Err(_) => return DepartedPodStatus::Unknown,
     };
 
     let pod = pod.and_then(|mut read| read.resources.pop());
     match pod.map(|pod| pod.spec) {
-        Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => PodVerdict::Elsewhere,
-        _ => PodVerdict::Gone,
+        Some(Spec::Pod(Some(engine))) if engine.ip == gone.address.ip() => {
+            DepartedPodStatus::Elsewhere
+        }
+        _ => DepartedPodStatus::Gone,
     }
 }
 
@@ -92,7 +98,7 @@ mod tests {
         let mut checks = PodChecks::default();
         checks.spawn(gone, async { panic!("a broken check") });
         let (_, verdict) = timeout(CHECK_TIMEOUT, checks.next()).await.unwrap();
-        assert!(matches!(verdict, PodVerdict::Unknown));
+        assert!(matches!(verdict, DepartedPodStatus::Unknown));
         assert!(checks.addresses.is_empty());
     }
 }

@@ -24,7 +24,7 @@ pub(crate) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-co
 
 /// An engine that a manifest names.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct EngineAddress {
+pub(crate) struct ManifestEngine {
     /// `None`: named after its address.
     pub(crate) name: Option<String>,
     pub(crate) ip: IpAddr,
@@ -56,7 +56,7 @@ pub(crate) enum Readiness {
     Ready,
 }
 
-impl EngineAddress {
+impl ManifestEngine {
     /// The ports at which the engine takes requests.
     pub(super) fn ports(&self, pool_ports: &[u16]) -> Vec<u16> {
         let is_active = |port: &u16| {
@@ -81,17 +81,17 @@ impl EngineAddress {
     }
 }
 
-pub(super) fn endpoint_list(spec: &mut ManifestFields<'_>) -> Vec<EngineAddress> {
+pub(super) fn endpoint_list(spec: &mut ManifestFields<'_>) -> Vec<ManifestEngine> {
     let items = spec.required("endpoints").items(ENDPOINTS_MAX);
     items.iter().filter_map(endpoint).collect()
 }
 
-fn endpoint(item: &ManifestNode<'_>) -> Option<EngineAddress> {
+fn endpoint(item: &ManifestNode<'_>) -> Option<ManifestEngine> {
     item.fields(|fields| {
         let name = fields.optional("name").present();
         let labels = fields.optional("labels").labels();
         let (ip, port) = address(&fields.required("address"))?;
-        Some(EngineAddress {
+        Some(ManifestEngine {
             name: name.map(|name| name.text().to_owned()),
             ip: ip.to_canonical(),
             port,
@@ -128,7 +128,7 @@ pub(super) fn pod(
     origin: &ManifestOrigin,
     metadata: &mut ManifestFields<'_>,
     pod: &mut ManifestFields<'_>,
-) -> Option<EngineAddress> {
+) -> Option<ManifestEngine> {
     let is_terminating = metadata.optional("deletionTimestamp").present().is_some();
     let labels = metadata.optional("labels").labels();
     let uid = metadata.optional("uid").value().and_then(Value::as_str);
@@ -157,7 +157,7 @@ pub(super) fn pod(
         } else {
             Readiness::Ready
         };
-        Some(EngineAddress {
+        Some(ManifestEngine {
             name: Some(name),
             ip: ip.to_canonical(),
             port: None,

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use serde_json::{Map, Value};
 
-use super::{ManifestError, ManifestOrigin, PoolChoice, documents, read_object, resolve};
+use super::{ManifestError, ManifestOrigin, PoolNameFilter, documents, read_object, resolve};
 
 const MANIFESTS: [&str; 5] = [
     include_str!("../../../../testdata/manifests/tracking.yaml"),
@@ -99,7 +99,7 @@ fn read(value: &Value) -> (bool, Vec<ManifestError>) {
     let errors = read.errors.clone();
     let understood = !read.resources.is_empty() || !read.skipped.is_empty();
     let mut together = Vec::new();
-    let choice = PoolChoice::default();
+    let choice = PoolNameFilter::default();
     let resolved = resolve(&read.resources, !read.pool_unread, &choice, &mut together);
     assert!(resolved.is_some() || !together.is_empty() || !errors.is_empty());
     (understood, errors)

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::error::quoted;
 use super::name::ResourceName;
 use super::node::{ManifestFields, ManifestNode};
-use crate::view::{EstimatedRouting, Strategy};
+use crate::view::{EstimatedRoutingParameters, Strategy};
 
 /// Chooses how endpoints are picked where no policy does.
 const STRATEGY_ANNOTATION: &str = "inference.networking.x-k8s.io/routing-strategy";
@@ -63,12 +63,12 @@ impl InferencePool {
 
 /// Selects an InferencePool. `None` matches anything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PoolChoice {
+pub(crate) struct PoolNameFilter {
     pub(crate) name: Option<String>,
     pub(crate) namespace: Option<String>,
 }
 
-impl PoolChoice {
+impl PoolNameFilter {
     pub(super) fn matches(&self, pool: &ResourceName) -> bool {
         self.name.as_ref().is_none_or(|name| *name == pool.name)
             && self
@@ -162,7 +162,7 @@ fn annotated_strategy(annotations: &ManifestNode<'_>) -> Option<Strategy> {
     let value = annotations.value()?.get(STRATEGY_ANNOTATION)?;
     match value.as_str() {
         Some("DEFAULT") => Some(Strategy::LoadOnly),
-        Some("PREFIX_CACHE") => Some(Strategy::Estimated(EstimatedRouting::default())),
+        Some("PREFIX_CACHE") => Some(Strategy::Estimated(EstimatedRoutingParameters::default())),
         _ => {
             let seen = quoted(&value.to_string());
             annotations.wrong(format!(

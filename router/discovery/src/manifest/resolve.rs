@@ -7,21 +7,21 @@ use std::sync::Arc;
 use super::endpoints::{Readiness, ResolvedEndpoint};
 use super::error::ManifestError;
 use super::groups::add_workers;
-use super::pool::{InferencePool, PoolChoice};
+use super::pool::{InferencePool, PoolNameFilter};
 use super::resource::{Kind, Resource, RoutingApiGroup, Spec};
 use super::routing::RewriteRule;
 use crate::endpoint::PoolEndpoint;
-use crate::view::{ModelRule, PoolView, Strategy, TargetModel};
+use crate::view::{ModelRoutingRule, PoolView, Strategy, TargetModel};
 
 /// The most endpoints in one pool.
 const ENDPOINTS_MAX: usize = 10_000;
 
 /// How requests to one pool are routed.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct PoolRules {
+pub(crate) struct PoolRoutingRules {
     /// `None` if neither a policy nor an annotation sets it.
     strategy: Option<Strategy>,
-    models: BTreeMap<String, ModelRule>,
+    models: BTreeMap<String, ModelRoutingRule>,
     default_targets: Vec<TargetModel>,
     objectives: BTreeMap<String, i32>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct FoundEndpoint<'r> {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ResolvedPool {
     pub(crate) pool: String,
-    pub(crate) rules: PoolRules,
+    pub(crate) rules: PoolRoutingRules,
     pub(crate) endpoints: BTreeMap<SocketAddr, ResolvedEndpoint>,
 }
 
@@ -77,10 +77,10 @@ impl ResolvedPool {
 pub(crate) fn rules_of<'r>(
     pool: &InferencePool,
     resources: impl IntoIterator<Item = &'r Resource>,
-) -> Result<PoolRules, Vec<ManifestError>> {
-    let mut rules = PoolRules {
+) -> Result<PoolRoutingRules, Vec<ManifestError>> {
+    let mut rules = PoolRoutingRules {
         strategy: pool.strategy.clone(),
-        ..PoolRules::default()
+        ..PoolRoutingRules::default()
     };
     let mut policy = None;
     let mut models = BTreeMap::new();
@@ -146,7 +146,7 @@ pub(crate) fn rules_of<'r>(
 
 /// Applies rewrite rules. The first rule for a model wins, and overrides its InferenceModel.
 fn rewrite<'r>(
-    models: &mut BTreeMap<String, ModelRule>,
+    models: &mut BTreeMap<String, ModelRoutingRule>,
     rules: impl IntoIterator<Item = &'r RewriteRule>,
 ) {
     let mut rewritten = BTreeSet::new();
@@ -198,7 +198,7 @@ pub(crate) fn endpoints_of<'r>(
 pub(crate) fn resolve(
     resources: &[Resource],
     all_pools_read: bool,
-    choice: &PoolChoice,
+    choice: &PoolNameFilter,
     errors: &mut Vec<ManifestError>,
 ) -> Option<ResolvedPool> {
     let mut pools = Vec::new();
@@ -322,7 +322,7 @@ fn names(pools: &[&InferencePool]) -> String {
 fn choose<'r>(
     pools: &[&'r InferencePool],
     all_pools_read: bool,
-    choice: &PoolChoice,
+    choice: &PoolNameFilter,
     errors: &mut Vec<ManifestError>,
 ) -> Option<&'r InferencePool> {
     let mut found = pools.to_vec();

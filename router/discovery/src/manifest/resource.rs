@@ -5,14 +5,14 @@ use std::fmt;
 
 use serde_json::Value;
 
-use super::endpoints::{EngineAddress, endpoint_list, pod};
+use super::endpoints::{ManifestEngine, endpoint_list, pod};
 use super::error::{ManifestError, ManifestOrigin, quoted};
 use super::name::ResourceName;
 use super::node::{DocumentErrors, ManifestFields, ManifestNode};
 use super::pool::{InferencePool, PoolGroup, inference_pool};
 use super::references::PoolReferences;
 use super::routing::{RewriteRule, model_rule, rewrite_rules, traffic_policy};
-use crate::view::{ModelRule, Strategy};
+use crate::view::{ModelRoutingRule, Strategy};
 
 /// The deepest nesting of `List` objects.
 const LIST_DEPTH_MAX: usize = 4;
@@ -34,7 +34,7 @@ pub(crate) enum Spec {
     Pool(InferencePool),
     Policy(Strategy),
     /// The model's name and its rule.
-    Model(String, ModelRule),
+    Model(String, ModelRoutingRule),
     /// Older rewrites take precedence.
     Rewrite {
         /// As RFC 3339, in UTC; empty in files.
@@ -43,8 +43,8 @@ pub(crate) enum Spec {
     },
     /// A priority. Requests below 0 may be shed.
     Objective(i32),
-    Endpoints(Vec<EngineAddress>),
-    Pod(Option<EngineAddress>),
+    Endpoints(Vec<ManifestEngine>),
+    Pod(Option<ManifestEngine>),
 }
 
 impl Resource {

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::node::{ManifestFields, ManifestNode};
 use crate::view::{
-    Criticality, EstimatedRouting, ModelRule, PreciseRoutingPolicy, Strategy, TargetModel,
+    Criticality, DeclaredBlockHashing, EstimatedRoutingParameters, ModelRoutingRule, Strategy,
+    TargetModel,
 };
 
 /// The largest plausible block size, in tokens.
@@ -52,7 +53,7 @@ fn prefix_cache(fields: &mut ManifestFields<'_>) -> Strategy {
     let is_tracking = fields.required("mode").choice(&modes);
     if !is_tracking {
         fields.unsupported("trackingConfig", "belongs to mode tracking; remove it");
-        return Strategy::Estimated(EstimatedRouting::default());
+        return Strategy::Estimated(EstimatedRoutingParameters::default());
     }
 
     let tracking = fields.optional("trackingConfig").fields(|config| {
@@ -66,11 +67,11 @@ fn prefix_cache(fields: &mut ManifestFields<'_>) -> Strategy {
     Strategy::Tracking(tracking)
 }
 
-fn token_processor(config: &mut ManifestFields<'_>) -> PreciseRoutingPolicy {
+fn token_processor(config: &mut ManifestFields<'_>) -> DeclaredBlockHashing {
     let block_size = config.optional("blockSize").present();
     let hash_seed = config.optional("hashSeed").present();
     let model = config.optional("model").present();
-    PreciseRoutingPolicy {
+    DeclaredBlockHashing {
         block_size: block_size.map(|node| node.number(1..=BLOCK_TOKENS_MAX)),
         hash_seed: hash_seed.map(|node| self::hash_seed(&node)),
         model: model.map(|node| node.text().to_owned()),
@@ -99,7 +100,7 @@ fn hash_seed(node: &ManifestNode<'_>) -> u64 {
 }
 
 /// What an InferenceModel says of the model that it names.
-pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRule {
+pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRoutingRule {
     let criticality = spec.optional("criticality").present();
     let criticality = criticality.map(|node| {
         node.choice(&[
@@ -108,7 +109,7 @@ pub(super) fn model_rule(spec: &mut ManifestFields<'_>) -> ModelRule {
             ("Sheddable", Criticality::Sheddable),
         ])
     });
-    ModelRule {
+    ModelRoutingRule {
         criticality: criticality.unwrap_or_default(),
         targets: targets_of(&spec.optional("targetModels"), "name", TARGETS_MAX),
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use folder::{Folder, manifest};
 use router_discovery::{
-    Criticality, EstimatedRouting, FileSettings, ModelRule, PoolEndpoint, PoolView,
-    PreciseRoutingPolicy, Strategy, TargetModel, follow_files,
+    Criticality, DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, ModelRoutingRule,
+    PoolEndpoint, PoolView, Strategy, TargetModel, follow_files,
 };
 
 async fn view_of(settings: FileSettings) -> PoolView {
@@ -37,7 +37,7 @@ async fn tracking_mode_manifests_are_read() {
 
     let view = view_of(folder.settings()).await;
 
-    let tracking = PreciseRoutingPolicy {
+    let tracking = DeclaredBlockHashing {
         block_size: Some(64),
         hash_seed: Some(42),
         model: Some("Qwen/Qwen3-32B".to_owned()),
@@ -65,9 +65,9 @@ async fn estimation_mode_manifests_are_read() {
 
     assert_eq!(
         view.strategy,
-        Strategy::Estimated(EstimatedRouting::default())
+        Strategy::Estimated(EstimatedRoutingParameters::default())
     );
-    let rule = ModelRule {
+    let rule = ModelRoutingRule {
         criticality: Criticality::Critical,
         targets: vec![TargetModel {
             name: "/model/qwen".to_owned(),
@@ -169,7 +169,7 @@ async fn llm_d_objectives_rewrites_roles_and_active_ports_are_read() {
 async fn the_configured_strategy_holds_where_no_manifest_says_otherwise() {
     let folder = Folder::new();
     let stable = manifest("stable.yaml");
-    let tracking = Strategy::Tracking(PreciseRoutingPolicy::default());
+    let tracking = Strategy::Tracking(DeclaredBlockHashing::default());
     let settings = || FileSettings {
         strategy: tracking.clone(),
         ..folder.settings()

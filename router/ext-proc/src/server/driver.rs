@@ -15,10 +15,10 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Code, Status};
 
 use super::answers::{Answers, QueuedResponse};
-use super::limits::{BufferReservation, SharedServerState, StreamPermit};
-use super::messages::{GrpcMessageReader, HEADERS_BYTES_MAX, MessageError};
+use super::limits::{BufferReservation, SharedStreamResources, StreamPermit};
+use super::messages::{GrpcMessageReader, HEADERS_BYTES_MAX, MessageReadError};
 use crate::envoy::ProcessingRequest;
-use crate::guesses::EnvoyObserver;
+use crate::guesses::EnvoyResponseObserver;
 use crate::stream::{
     Action, BufferedRequest, Event, MessageToEnvoy, ProtocolViolation, Route, Stream,
     StreamSettings, WaitsFor,
@@ -30,11 +30,11 @@ use crate::wire;
 const DECISION_GRACE: Duration = Duration::from_millis(250);
 
 pub(super) struct StreamDriver {
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     permit: StreamPermit,
     answers: Answers,
     stream: Stream,
-    observer: Option<EnvoyObserver>,
+    observer: Option<EnvoyResponseObserver>,
     decision: Option<BoxFuture<'static, Result<Routed, Refused>>>,
     /// Accounts for the response chunk that is being sent back.
     response_bytes: Option<BufferReservation>,
@@ -58,7 +58,7 @@ enum StreamInput {
 
 impl StreamDriver {
     pub(super) fn new(
-        context: Arc<SharedServerState>,
+        context: Arc<SharedStreamResources>,
         permit: StreamPermit,
         answers: Answers,
     ) -> Self {
@@ -125,7 +125,7 @@ impl StreamDriver {
 
     fn received(
         &mut self,
-        message: Result<Option<ProcessingRequest>, MessageError>,
+        message: Result<Option<ProcessingRequest>, MessageReadError>,
     ) -> StreamInput {
         let last_event = match message {
             Ok(Some(message)) => return StreamInput::Message(Box::new(message)),
@@ -188,19 +188,19 @@ impl StreamDriver {
         match &event {
             Event::RequestHeaders(head) if gathering => {
                 if head.headers.bytes() > HEADERS_BYTES_MAX {
-                    return MessageError::Headers.during_request();
+                    return MessageReadError::Headers.during_request();
                 }
                 if !self.permit.held.hold(head.bytes()) {
-                    return MessageError::Crowded.during_request();
+                    return MessageReadError::Crowded.during_request();
                 }
             }
             Event::RequestBody(chunk) if gathering && !self.permit.held.hold(chunk.bytes.len()) => {
-                return MessageError::Crowded.during_request();
+                return MessageReadError::Crowded.during_request();
             }
             Event::ResponseBody(chunk) => {
                 let mut held = BufferReservation::new(&self.context);
                 if !held.hold_small(chunk.bytes.len()) {
-                    return MessageError::Crowded.during_response();
+                    return MessageReadError::Crowded.during_response();
                 }
                 self.response_bytes = Some(held);
             }
@@ -227,7 +227,10 @@ impl StreamDriver {
             .iter()
             .map(|engine| engine.id.address)
             .collect();
-        self.observer = Some(EnvoyObserver::new(routed.observer, routed.endpoints));
+        self.observer = Some(EnvoyResponseObserver::new(
+            routed.observer,
+            routed.endpoints,
+        ));
         Event::Decided(Ok(Route {
             endpoints,
             body: routed.body,
@@ -270,7 +273,7 @@ impl StreamDriver {
                 Action::Responded(status, served) => self.observe(|observer| {
                     observer.responded(status, served);
                 }),
-                Action::Progressed => self.observe(EnvoyObserver::progressed),
+                Action::Progressed => self.observe(EnvoyResponseObserver::progressed),
                 action @ (Action::Finished(..) | Action::Forget) => self.record_end(&action),
                 Action::Close => return ControlFlow::Break(()),
                 Action::Fail(violation) => {
@@ -290,7 +293,7 @@ impl StreamDriver {
         ControlFlow::Break(())
     }
 
-    fn observe(&mut self, notify: impl FnOnce(&mut EnvoyObserver)) {
+    fn observe(&mut self, notify: impl FnOnce(&mut EnvoyResponseObserver)) {
         if let Some(observer) = &mut self.observer {
             notify(observer);
         }
@@ -403,7 +406,10 @@ impl StreamDriver {
 }
 
 /// A panic in the decision refuses only this request.
-async fn decide(context: Arc<SharedServerState>, route: RouteRequest) -> Result<Routed, Refused> {
+async fn decide(
+    context: Arc<SharedStreamResources>,
+    route: RouteRequest,
+) -> Result<Routed, Refused> {
     let decision = AssertUnwindSafe(async {
         let mut routed = context.decide.decide(route).await?;
         routed.fix_source().await;
@@ -416,7 +422,7 @@ async fn decide(context: Arc<SharedServerState>, route: RouteRequest) -> Result<
     })
 }
 
-async fn engine_lost(observer: &mut Option<EnvoyObserver>) {
+async fn engine_lost(observer: &mut Option<EnvoyResponseObserver>) {
     match observer {
         Some(observer) => observer.engine_lost().await,
         None => std::future::pending().await,

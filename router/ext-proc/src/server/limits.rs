@@ -9,7 +9,7 @@ use super::Settings;
 use super::stats::{StreamStats, add_within};
 use router_decision::Decide;
 
-pub(super) struct SharedServerState {
+pub(super) struct SharedStreamResources {
     pub(super) decide: Arc<dyn Decide>,
     pub(super) settings: Settings,
     pub(super) stats: Arc<StreamStats>,
@@ -18,7 +18,7 @@ pub(super) struct SharedServerState {
     violation_logged: AtomicBool,
 }
 
-impl SharedServerState {
+impl SharedStreamResources {
     pub(super) fn new(
         decide: Arc<dyn Decide>,
         settings: Settings,
@@ -42,7 +42,7 @@ impl SharedServerState {
 
 /// A share of the server's byte budget, released on drop.
 pub(super) struct BufferReservation {
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     bytes: u64,
 }
 
@@ -51,7 +51,7 @@ impl BufferReservation {
     /// continue.
     const GUARANTEED_BYTES: u64 = 64 << 10;
 
-    pub(super) fn new(context: &Arc<SharedServerState>) -> Self {
+    pub(super) fn new(context: &Arc<SharedStreamResources>) -> Self {
         Self {
             context: Arc::clone(context),
             bytes: 0,
@@ -96,13 +96,13 @@ impl Drop for BufferReservation {
 
 /// Counts one open stream and the bytes of its request, until it is dropped.
 pub(super) struct StreamPermit {
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     pub(super) held: BufferReservation,
 }
 
 impl StreamPermit {
     /// `None` at the limit of streams.
-    pub(super) fn take(context: &Arc<SharedServerState>) -> Option<Self> {
+    pub(super) fn take(context: &Arc<SharedStreamResources>) -> Option<Self> {
         let limit = context.settings.streams_max;
         if !add_within(&context.stats.streams_open, 1, limit as u64) {
             context.stats.streams_over_limit.inc();

@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 
-use super::limits::{BufferReservation, SharedServerState};
+use super::limits::{BufferReservation, SharedStreamResources};
 use crate::envoy::ProcessingRequest;
 use crate::stream::{Event, ProtocolViolation};
 use router_openai::{Refused, RefusedKind};
@@ -36,7 +36,7 @@ const FIRST_REST_BYTES: usize = 4 << 10;
 
 /// Why no further message can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MessageError {
+pub(super) enum MessageReadError {
     /// The gateway has left, or what it sends is not gRPC.
     Disconnected,
     /// A message is longer than this many bytes.
@@ -49,7 +49,7 @@ pub(super) enum MessageError {
     Crowded,
 }
 
-impl MessageError {
+impl MessageReadError {
     /// The event while the request is pending, when it can still be refused.
     pub(super) fn during_request(self) -> Event {
         let refused = match self {
@@ -96,7 +96,7 @@ impl MessageError {
 
 pub(super) struct GrpcMessageReader {
     body: Body,
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     /// Received bytes that are not parsed yet.
     part: Bytes,
     /// The beginning of a message, with its prefix.
@@ -107,7 +107,7 @@ pub(super) struct GrpcMessageReader {
 }
 
 impl GrpcMessageReader {
-    pub(super) fn new(body: Body, context: &Arc<SharedServerState>) -> Self {
+    pub(super) fn new(body: Body, context: &Arc<SharedStreamResources>) -> Self {
         Self {
             body,
             context: Arc::clone(context),
@@ -119,7 +119,7 @@ impl GrpcMessageReader {
     }
 
     /// The next message; `None` when the gateway has finished sending. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Option<ProcessingRequest>, MessageError> {
+    pub(super) async fn next(&mut self) -> Result<Option<ProcessingRequest>, MessageReadError> {
         loop {
             if let Some(bytes) = self.message()? {
                 self.is_first = false;
@@ -128,9 +128,9 @@ impl GrpcMessageReader {
 
             match next_part(&mut self.body).await {
                 Some(Ok(part)) => self.part = part,
-                Some(Err(_)) => return Err(MessageError::Disconnected),
+                Some(Err(_)) => return Err(MessageReadError::Disconnected),
                 None if self.partial.is_empty() => return Ok(None),
-                None => return Err(MessageError::Disconnected),
+                None => return Err(MessageReadError::Disconnected),
             }
         }
     }
@@ -147,7 +147,7 @@ impl GrpcMessageReader {
     }
 
     /// The next message, if the received bytes complete one.
-    fn message(&mut self) -> Result<Option<Bytes>, MessageError> {
+    fn message(&mut self) -> Result<Option<Bytes>, MessageReadError> {
         // A message that lies whole in one frame is not copied.
         if self.partial.is_empty()
             && let Some(end) = self.end_of(&self.part)?
@@ -173,28 +173,28 @@ impl GrpcMessageReader {
 
     /// The end of the message that starts with `bytes`; `None` until its prefix is complete. The
     /// first message has no body, so an oversized one is rejected unread.
-    fn end_of(&self, bytes: &[u8]) -> Result<Option<usize>, MessageError> {
+    fn end_of(&self, bytes: &[u8]) -> Result<Option<usize>, MessageReadError> {
         let Some(&[compression, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         if compression != 0 {
-            return Err(MessageError::Disconnected);
+            return Err(MessageReadError::Disconnected);
         }
 
         let length = u32::from_be_bytes(length) as usize;
         if self.is_first && length > HEADERS_BYTES_MAX + METADATA_BYTES_MAX + FIRST_REST_BYTES {
-            return Err(MessageError::Headers);
+            return Err(MessageReadError::Headers);
         }
         let most = self.context.settings.message_bytes_max;
         if length > most {
-            return Err(MessageError::Message(most));
+            return Err(MessageReadError::Message(most));
         }
         Ok(Some(PREFIX_BYTES + length))
     }
 
     /// Grows the buffer for `more` bytes of a message that ends at `end`. Charges the budget before
     /// it allocates.
-    fn reserve(&mut self, more: usize, end: usize) -> Result<(), MessageError> {
+    fn reserve(&mut self, more: usize, end: usize) -> Result<(), MessageReadError> {
         let capacity = self.partial.capacity();
         let needed = self.partial.len() + more;
         if needed <= capacity {
@@ -203,7 +203,7 @@ impl GrpcMessageReader {
 
         let grown = needed.max(2 * capacity).max(BUFFER_BYTES).min(end);
         if !self.held.hold_small(grown - capacity) {
-            return Err(MessageError::Crowded);
+            return Err(MessageReadError::Crowded);
         }
         self.partial.reserve_exact(grown - self.partial.len());
         Ok(())
@@ -211,14 +211,14 @@ impl GrpcMessageReader {
 }
 
 /// Checks the sizes of headers and metadata while they are still encoded.
-fn decode(bytes: Bytes) -> Result<ProcessingRequest, MessageError> {
-    let message = ProcessingRequest::decode(bytes).map_err(|_| MessageError::Disconnected)?;
+fn decode(bytes: Bytes) -> Result<ProcessingRequest, MessageReadError> {
+    let message = ProcessingRequest::decode(bytes).map_err(|_| MessageReadError::Disconnected)?;
 
     if message.headers_bytes() > HEADERS_BYTES_MAX {
-        return Err(MessageError::Headers);
+        return Err(MessageReadError::Headers);
     }
     if message.metadata_bytes() > METADATA_BYTES_MAX {
-        return Err(MessageError::Metadata);
+        return Err(MessageReadError::Metadata);
     }
     Ok(message)
 }
@@ -260,14 +260,14 @@ mod tests {
         }
     }
 
-    fn context(buffered_bytes_max: usize) -> Arc<SharedServerState> {
+    fn context(buffered_bytes_max: usize) -> Arc<SharedStreamResources> {
         let settings = Settings {
             buffered_bytes_max,
             ..Settings::default()
         };
         let stats = Arc::new(StreamStats::default());
         let stop = CancellationToken::new();
-        Arc::new(SharedServerState::new(
+        Arc::new(SharedStreamResources::new(
             Arc::new(NeverDecides),
             settings,
             stats,
@@ -294,7 +294,11 @@ mod tests {
     }
 
     /// Messages that come in parts of so many bytes.
-    fn messages(bytes: &[u8], part: usize, context: &Arc<SharedServerState>) -> GrpcMessageReader {
+    fn messages(
+        bytes: &[u8],
+        part: usize,
+        context: &Arc<SharedStreamResources>,
+    ) -> GrpcMessageReader {
         let parts = bytes.chunks(part).map(Bytes::copy_from_slice);
         let frames: Vec<_> = parts
             .map(|part| Ok::<_, Infallible>(Frame::data(part)))
@@ -303,7 +307,9 @@ mod tests {
         GrpcMessageReader::new(Body::new(body), context)
     }
 
-    async fn body_bytes(messages: &mut GrpcMessageReader) -> Result<Option<usize>, MessageError> {
+    async fn body_bytes(
+        messages: &mut GrpcMessageReader,
+    ) -> Result<Option<usize>, MessageReadError> {
         let message = messages.next().await?;
         Ok(message.map(|message| message.request_body.map_or(0, |body| body.bytes.len())))
     }
@@ -330,7 +336,10 @@ mod tests {
         let context = context(1 << 20);
         let bytes = framed(400_000, &[b'x'; 100_000]);
         let mut cut = messages(&bytes, 16_384, &context);
-        assert_eq!(body_bytes(&mut cut).await, Err(MessageError::Disconnected));
+        assert_eq!(
+            body_bytes(&mut cut).await,
+            Err(MessageReadError::Disconnected)
+        );
         let counted = context.stats.bytes_buffered.get();
         assert!((100_000..=200_000).contains(&counted), "{counted}");
         drop(cut);
@@ -342,7 +351,7 @@ mod tests {
         let context = context(10_000);
         let long = framed(100_000, &[b'x'; 90_000]);
         let mut long = messages(&long, 16_384, &context);
-        assert_eq!(body_bytes(&mut long).await, Err(MessageError::Crowded));
+        assert_eq!(body_bytes(&mut long).await, Err(MessageReadError::Crowded));
         let mut short = messages(&body_message(50_000), 16_384, &context);
         assert_eq!(body_bytes(&mut short).await, Ok(Some(50_000)));
     }
@@ -352,7 +361,7 @@ mod tests {
         let context = context(1 << 30);
         for length in [2 * HEADERS_BYTES_MAX, 60 * HEADERS_BYTES_MAX] {
             let mut head = messages(&framed(length, b""), 5, &context);
-            assert_eq!(body_bytes(&mut head).await, Err(MessageError::Headers));
+            assert_eq!(body_bytes(&mut head).await, Err(MessageReadError::Headers));
         }
 
         let most = context.settings.message_bytes_max;
@@ -361,7 +370,7 @@ mod tests {
         assert_eq!(body_bytes(&mut later).await, Ok(Some(0)));
         assert_eq!(
             body_bytes(&mut later).await,
-            Err(MessageError::Message(most))
+            Err(MessageReadError::Message(most))
         );
     }
 
@@ -377,7 +386,7 @@ mod tests {
             let mut broken = messages(&bytes, 100, &context);
             assert_eq!(
                 body_bytes(&mut broken).await,
-                Err(MessageError::Disconnected)
+                Err(MessageReadError::Disconnected)
             );
         }
     }

@@ -24,7 +24,7 @@ use tonic::server::NamedService;
 
 use super::answers::{Answers, QueuedResponse};
 use super::driver::StreamDriver;
-use super::limits::{SharedServerState, StreamPermit};
+use super::limits::{SharedStreamResources, StreamPermit};
 use super::messages::GrpcMessageReader;
 use crate::stream::MessageToEnvoy;
 use crate::wire;
@@ -38,11 +38,11 @@ const LINGER: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct ExtProcService {
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
 }
 
 impl ExtProcService {
-    pub(super) fn new(context: Arc<SharedServerState>) -> Self {
+    pub(super) fn new(context: Arc<SharedStreamResources>) -> Self {
         Self { context }
     }
 }
@@ -110,7 +110,7 @@ fn trailers(status: &Status) -> Frame<Bytes> {
 }
 
 async fn drive(
-    context: Arc<SharedServerState>,
+    context: Arc<SharedStreamResources>,
     permit: StreamPermit,
     body: Body,
     answers: Answers,
@@ -130,7 +130,7 @@ async fn drive(
     let _ = timeout(LINGER, incoming.drain()).await;
 }
 
-fn crowded(context: &SharedServerState) -> Refused {
+fn crowded(context: &SharedStreamResources) -> Refused {
     let most = context.settings.streams_max;
     let message =
         format!("this endpoint picker serves {most} requests already, which is its limit");

@@ -38,14 +38,14 @@ pub(super) struct Gathering {
 /// What is needed to forward the request after the decision.
 pub(super) struct PendingForward {
     body: Option<Bytes>,
-    ended_by: EndedBy,
+    ended_by: RequestEndMarker,
     /// Set where the request came without one.
     new_request_id: Option<String>,
     remove: Vec<&'static str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum EndedBy {
+enum RequestEndMarker {
     EndOfStream,
     Trailers,
 }
@@ -56,7 +56,7 @@ impl Stream {
             return self.fail(ProtocolViolation::HeadersTwice, out);
         }
         if head.end_of_stream {
-            return self.decide(head, None, EndedBy::EndOfStream, out);
+            return self.decide(head, None, RequestEndMarker::EndOfStream, out);
         }
 
         let announced = head.headers.get(CONTENT_LENGTH);
@@ -84,19 +84,19 @@ impl Stream {
         let before = gathering.body.take().unwrap_or_default();
         gathering.body = Some(joined(before, chunk.bytes));
         if chunk.end_of_stream {
-            self.gathered(EndedBy::EndOfStream, out);
+            self.gathered(RequestEndMarker::EndOfStream, out);
         }
     }
 
     pub(super) fn request_trailers(&mut self, out: &mut Vec<Action>) {
         match self.request {
             RequestPhase::Awaited => self.fail(ProtocolViolation::NoHeaders, out),
-            RequestPhase::Gathering(_) => self.gathered(EndedBy::Trailers, out),
+            RequestPhase::Gathering(_) => self.gathered(RequestEndMarker::Trailers, out),
             RequestPhase::Deciding(_) | RequestPhase::Over => {}
         }
     }
 
-    fn gathered(&mut self, ended_by: EndedBy, out: &mut Vec<Action>) {
+    fn gathered(&mut self, ended_by: RequestEndMarker, out: &mut Vec<Action>) {
         if let RequestPhase::Gathering(gathering) =
             std::mem::replace(&mut self.request, RequestPhase::Over)
         {
@@ -109,7 +109,7 @@ impl Stream {
         &mut self,
         head: RequestHead,
         body: Option<Bytes>,
-        ended_by: EndedBy,
+        ended_by: RequestEndMarker,
         out: &mut Vec<Action>,
     ) {
         let RequestHead { headers, hint, .. } = head;
@@ -184,7 +184,7 @@ impl Stream {
         };
         out.push(Action::Send(MessageToEnvoy::RequestHeaders(mutation)));
 
-        let has_trailers = pending.ended_by == EndedBy::Trailers;
+        let has_trailers = pending.ended_by == RequestEndMarker::Trailers;
         if let Some(body) = body {
             body_answers(body, !has_trailers, out);
         }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use router_decision::End;
-use router_openai::{GenerationProgress, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
+use router_openai::{ChunkProgressSignal, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
 
 use super::request::RequestPhase;
 use super::{Action, BodyChunk, MessageToEnvoy, ResponseHead, Stream};
@@ -60,12 +60,12 @@ impl Stream {
         if self.observed && !bytes.is_empty() {
             let progress = match &mut self.response {
                 ResponsePhase::Passing(tap) => tap.feed(&bytes),
-                ResponsePhase::Awaited => GenerationProgress::Token,
+                ResponsePhase::Awaited => ChunkProgressSignal::Token,
             };
             match progress {
-                GenerationProgress::None => {}
-                GenerationProgress::Token => out.push(Action::Progressed),
-                GenerationProgress::Error(status) => out.push(Action::Responded(status, None)),
+                ChunkProgressSignal::None => {}
+                ChunkProgressSignal::Token => out.push(Action::Progressed),
+                ChunkProgressSignal::Error(status) => out.push(Action::Responded(status, None)),
             }
         }
 

@@ -37,7 +37,7 @@ const ENGINE_CLAIMS: [&str; 2] = ["x-override-priority", "x-vllm-priority"];
 /// A file with keys cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: cannot read keys", .path.display())]
-pub struct KeysError {
+pub struct KeyFileError {
     path: PathBuf,
     #[source]
     source: io::Error,
@@ -85,12 +85,12 @@ pub(crate) struct KeyOwner {
 }
 
 /// The key that an open request was admitted with.
-pub(crate) struct UsedKey {
+pub(crate) struct AdmittedKeyHandle {
     keys: Arc<Keys>,
     digest: [u8; 32],
 }
 
-impl UsedKey {
+impl AdmittedKeyHandle {
     pub(crate) fn is_revoked(&self) -> bool {
         let clients = self.keys.clients.load();
         let table = clients.as_deref();
@@ -126,7 +126,7 @@ impl UsedKey {
 #[derive(Default)]
 pub(crate) struct CheckedKey {
     /// `None` if clients need no key.
-    pub(crate) key: Option<UsedKey>,
+    pub(crate) key: Option<AdmittedKeyHandle>,
     /// `None` for a plain key too.
     pub(crate) owner: Option<Arc<KeyOwner>>,
 }
@@ -200,7 +200,7 @@ impl Keys {
     ///
     /// # Errors
     /// If a file cannot be read, or has no line with a key. A wrong line is a finding.
-    pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeysError> {
+    pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeyFileError> {
         let keys = Self {
             clients_file: clients,
             engines: EngineApiKey::from_file("gateway.engine_key", engines.clone()),
@@ -223,7 +223,7 @@ impl Keys {
     pub fn check_files(
         clients: Option<PathBuf>,
         engines: Option<PathBuf>,
-    ) -> Result<Option<String>, KeysError> {
+    ) -> Result<Option<String>, KeyFileError> {
         let keys = Self::read(None, engines)?;
         let Some(path) = clients else { return Ok(None) };
 
@@ -264,7 +264,7 @@ impl Keys {
     }
 
     /// A gateway that would admit nobody does not start, so that a rollout stops at it.
-    fn load_at_start(&self, path: &Path) -> Result<KeyTable, KeysError> {
+    fn load_at_start(&self, path: &Path) -> Result<KeyTable, KeyFileError> {
         let table = self.load(path).map_err(|source| unusable(path, source))?;
         if table.owners.is_empty() && table.wrong.is_none() {
             return Err(unusable(path, io::Error::other(ONLY_COMMENTS)));
@@ -332,7 +332,7 @@ impl Keys {
             };
 
             checked.owner.clone_from(owner);
-            checked.key = Some(UsedKey {
+            checked.key = Some(AdmittedKeyHandle {
                 keys: Arc::clone(self),
                 digest: *digest,
             });
@@ -380,8 +380,8 @@ fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosi
     }
 }
 
-fn unusable(path: &Path, source: io::Error) -> KeysError {
-    KeysError {
+fn unusable(path: &Path, source: io::Error) -> KeyFileError {
+    KeyFileError {
         path: path.to_owned(),
         source,
     }

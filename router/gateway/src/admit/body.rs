@@ -10,7 +10,7 @@ use router_openai::{Refused, RefusedKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::permits::PermitLimit;
+use super::permits::ResizableSemaphore;
 
 /// How long the next piece of a body may take.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,8 +25,8 @@ const UNIT_BYTES: usize = 4 << 10;
 const RESERVED_BYTES_MAX: usize = 1 << 20;
 
 /// The memory for all bodies.
-pub(crate) struct BodyMemory {
-    units: PermitLimit,
+pub(crate) struct BodyMemoryBudget {
+    units: ResizableSemaphore,
     body_bytes_max: AtomicUsize,
 }
 
@@ -36,10 +36,10 @@ pub(crate) struct BufferedBody {
     _memory: Option<OwnedSemaphorePermit>,
 }
 
-impl BodyMemory {
+impl BodyMemoryBudget {
     pub(crate) fn new(body_bytes_max: usize, buffered_bytes_max: usize) -> Self {
         Self {
-            units: PermitLimit::new(buffered_bytes_max.div_ceil(UNIT_BYTES)),
+            units: ResizableSemaphore::new(buffered_bytes_max.div_ceil(UNIT_BYTES)),
             body_bytes_max: AtomicUsize::new(body_bytes_max),
         }
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::config::HumanDuration;
-use router_decision::{ClientOrigin, KeyLimit, KnownClient, TenantHash, stable_hash};
+use router_decision::{ApiKeyRequestLimit, ClientOrigin, KnownClient, TenantHash, stable_hash};
 use router_discovery::is_region;
 use router_monitor::Engine;
 
@@ -204,12 +204,12 @@ fn attribute_values(words: &str) -> Result<[Option<&str>; ATTRIBUTES.len()], Str
     Ok(values)
 }
 
-fn parse_limit(text: &str, key: &str) -> Result<KeyLimit, &'static str> {
+fn parse_limit(text: &str, key: &str) -> Result<ApiKeyRequestLimit, &'static str> {
     let Ok(requests) = text.parse() else {
         return Err("`requests` is not a whole number above 0");
     };
 
-    Ok(KeyLimit {
+    Ok(ApiKeyRequestLimit {
         key: stable_hash(&("key", tenant_hash(None, key))),
         requests,
     })

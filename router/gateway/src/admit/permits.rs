@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) struct PermitLimit {
+pub(crate) struct ResizableSemaphore {
     /// Only counts the held permits, because a semaphore cannot shrink below their number.
     counter: Arc<Semaphore>,
     limit: AtomicUsize,
 }
 
-impl PermitLimit {
+impl ResizableSemaphore {
     pub(crate) fn new(limit: usize) -> Self {
         Self {
             counter: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn held_permits_count_against_a_changed_limit() {
-        let limit = PermitLimit::new(3);
+        let limit = ResizableSemaphore::new(3);
         let two = limit.try_acquire(2).unwrap();
         let one = limit.try_acquire(1).unwrap();
         assert!(limit.try_acquire(1).is_none());

@@ -12,14 +12,14 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{
-    GenerationProgress, ModelNameRestorer, PrefillDecodeMerger, Refused, RefusedKind,
+    ChunkProgressSignal, ModelNameRestorer, PrefillDecodeMerger, Refused, RefusedKind,
     ResponseFault, ResponseTap,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
-use super::early::EarlyBody;
-use super::silence::SilenceWatch;
+use super::early::BodyAfterEarlyHead;
+use super::silence::ResponseSilenceTimer;
 use crate::access_log::AccessLine;
 use crate::request::remove_hop_by_hop_headers;
 use crate::send::connection::{EngineConnection, EngineError};
@@ -36,7 +36,7 @@ pub(super) type PolledFrame = Poll<Option<Result<Frame<Bytes>, EngineError>>>;
 pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
     Engine(Box<ProxiedBody>, WakeFilter),
-    Early(Box<EarlyBody>),
+    Early(Box<BodyAfterEarlyHead>),
 }
 
 pub(crate) struct ProxiedBody {
@@ -55,7 +55,7 @@ pub(crate) struct ProxiedBody {
     model_name: Option<ModelNameRestorer>,
     /// `None` where no id of a stored object is expected.
     id_tap: Option<ObjectIdScanner>,
-    silence: SilenceWatch,
+    silence: ResponseSilenceTimer,
     /// Why the response has failed, and when it is cut. The cut tells clients that ignore error events.
     cut: Option<(EngineError, Pin<Box<Sleep>>)>,
     line: AccessLine,
@@ -101,7 +101,7 @@ impl ProxiedBody {
             joiner,
             tap,
             model_name,
-            silence: SilenceWatch::new(settings, answer.sent_at),
+            silence: ResponseSilenceTimer::new(settings, answer.sent_at),
             id_tap,
             incoming,
             connection: Some(answer.connection),
@@ -206,13 +206,13 @@ impl ProxiedBody {
     fn pass(&mut self, mut data: Bytes) -> Bytes {
         let progress = self.tap.feed(&data);
         match progress {
-            GenerationProgress::None => {}
-            GenerationProgress::Token => self.report(RequestEvent::Progressed),
-            GenerationProgress::Error(status) => self.report(RequestEvent::Responded(status)),
+            ChunkProgressSignal::None => {}
+            ChunkProgressSignal::Token => self.report(RequestEvent::Progressed),
+            ChunkProgressSignal::Error(status) => self.report(RequestEvent::Responded(status)),
         }
         if let Some(connection) = &self.connection {
             self.silence
-                .heard(connection, progress != GenerationProgress::None);
+                .heard(connection, progress != ChunkProgressSignal::None);
         }
         self.line.bytes += data.len() as u64;
 

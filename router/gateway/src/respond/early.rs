@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::body::{CUT_DELAY, PolledFrame, ResponseBody};
 use super::silence::{AFTER_COMMENT, COMMENT};
-use crate::early_head::EarlyHead;
+use crate::early_head::EarlyResponseHeadSlot;
 use crate::reach::comment_for;
 use crate::send::connection::EngineError;
 
@@ -28,9 +28,9 @@ use crate::send::connection::EngineError;
 type Answering = BoxFuture<'static, Response<ResponseBody>>;
 
 /// The body behind an early head.
-pub(crate) struct EarlyBody {
+pub(crate) struct BodyAfterEarlyHead {
     stage: Stage,
-    head: EarlyHead,
+    head: EarlyResponseHeadSlot,
     /// Zero turns the gateway's own comments off.
     comment_interval: Duration,
     /// For the next comment, and later for the cut.
@@ -49,7 +49,7 @@ enum Stage {
 
 /// The response of `answering`, or an earlier one if `answering` offers a head and then has to wait.
 pub(crate) async fn respond_early(
-    head: EarlyHead,
+    head: EarlyResponseHeadSlot,
     mut answering: Answering,
     comment_interval: Duration,
     client_counts_attempts: bool,
@@ -65,7 +65,7 @@ pub(crate) async fn respond_early(
     }
 
     let headers = head.take_for_sending();
-    let mut response = Response::new(ResponseBody::Early(Box::new(EarlyBody {
+    let mut response = Response::new(ResponseBody::Early(Box::new(BodyAfterEarlyHead {
         stage: Stage::Trying(answering),
         head,
         comment_interval,
@@ -77,7 +77,7 @@ pub(crate) async fn respond_early(
     response
 }
 
-impl EarlyBody {
+impl BodyAfterEarlyHead {
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         match &mut self.stage {
             Stage::Trying(answering) => {

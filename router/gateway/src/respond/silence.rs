@@ -16,7 +16,7 @@ pub(super) const COMMENT: &[u8] = b": still there\n\n";
 /// all later events. This empty comment brings a blank line that is not at an end.
 pub(super) const AFTER_COMMENT: &[u8] = b":\n\n";
 
-pub(super) struct SilenceWatch {
+pub(super) struct ResponseSilenceTimer {
     timeout: Duration,
     comment_interval: Duration,
     /// The silence of the connection after which the next comment is due.
@@ -28,7 +28,7 @@ pub(super) struct SilenceWatch {
     ends_with_comment: bool,
 }
 
-impl SilenceWatch {
+impl ResponseSilenceTimer {
     pub(super) fn new(settings: &GatewaySettings, sent_at: Instant) -> Self {
         let comment_interval = match settings.keep_alive_interval {
             Duration::ZERO => Duration::MAX,

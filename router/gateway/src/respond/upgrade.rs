@@ -14,7 +14,7 @@ use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access_log::AccessLine;
-use crate::admit::api_keys::UsedKey;
+use crate::admit::api_keys::AdmittedKeyHandle;
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::request::remove_hop_by_hop_headers;
@@ -104,7 +104,7 @@ impl Gateway {
         };
 
         self.upgraded.spawn(async move {
-            let passed = UsedKey::while_valid(line.key.as_ref(), pin!(joined)).await;
+            let passed = AdmittedKeyHandle::while_valid(line.key.as_ref(), pin!(joined)).await;
 
             match passed {
                 Ok(Some(bytes)) => {

@@ -11,8 +11,8 @@ use http::header::AUTHORIZATION;
 use router_decision::{KvTransferPlan, Routed, can_transfer, needs_prefill};
 use router_monitor::{Engine, HealthTier, Path};
 
-use super::retry_policy::{Destination, KvSourceKind, PathStatus};
-use super::{EnginePath, Sender};
+use super::retry_policy::{Destination, KvSourceKind, PathHealthRating};
+use super::{EnginePath, RetryingRequestSender};
 use crate::subset::allows;
 
 /// The most engines that one search for candidates returns.
@@ -23,7 +23,7 @@ const RANKING_TTL: Duration = Duration::from_millis(500);
 
 type Candidates = Vec<Arc<Engine>>;
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     /// The path that the decision has chosen.
     pub(super) fn planned_path(&self, transfers: Option<&KvTransferPlan>) -> Option<EnginePath> {
         let engine = Arc::clone(self.routed.endpoints.first()?);
@@ -121,12 +121,14 @@ impl Sender<'_> {
         let mut candidates = self.candidates();
         !self.retry_policy.is_last_attempt()
             && candidates.any(|(path, path_status)| {
-                path_status < PathStatus::Avoided && self.retry_policy.permits(&path) && fits(&path)
+                path_status < PathHealthRating::Avoided
+                    && self.retry_policy.permits(&path)
+                    && fits(&path)
             })
     }
 
     /// The best paths come first. The pool is searched for spares only if the caller reads that far.
-    fn candidates(&self) -> impl Iterator<Item = (EnginePath, PathStatus)> {
+    fn candidates(&self) -> impl Iterator<Item = (EnginePath, PathHealthRating)> {
         let may_have_model = |engine: &Engine| self.lists_model(engine) != Some(false);
         let spares = self
             .retry_policy
@@ -215,7 +217,7 @@ impl Sender<'_> {
         })
     }
 
-    fn status_of_path(&self, path: &EnginePath) -> PathStatus {
+    fn status_of_path(&self, path: &EnginePath) -> PathHealthRating {
         let model = &self.routed.model;
         let is_avoided = path.monitored(model).is_some_and(|path| !path.is_usable());
         let is_peer_without_engine = path.engine.peer().is_some()
@@ -224,19 +226,19 @@ impl Sender<'_> {
                 .mean_load(model)
                 .is_none_or(|load| load.ranks == 0);
         if is_avoided || is_peer_without_engine {
-            return PathStatus::Avoided;
+            return PathHealthRating::Avoided;
         }
 
         let path_status = |engine: &Arc<Engine>| match engine.health_tier() {
-            HealthTier::Healthy if engine.is_half_open() => PathStatus::Degraded,
-            HealthTier::Healthy if engine.has_refused_lately() => PathStatus::RefusedLately,
-            HealthTier::Healthy => PathStatus::Good,
-            HealthTier::Degraded => PathStatus::Degraded,
-            HealthTier::LastResort | HealthTier::Excluded => PathStatus::Avoided,
+            HealthTier::Healthy if engine.is_half_open() => PathHealthRating::Degraded,
+            HealthTier::Healthy if engine.has_refused_lately() => PathHealthRating::RefusedLately,
+            HealthTier::Healthy => PathHealthRating::Good,
+            HealthTier::Degraded => PathHealthRating::Degraded,
+            HealthTier::LastResort | HealthTier::Excluded => PathHealthRating::Avoided,
         };
         path.parts()
             .map(path_status)
-            .fold(PathStatus::Good, PathStatus::max)
+            .fold(PathHealthRating::Good, PathHealthRating::max)
     }
 
     /// Has the engines list their models if the refusal may mean that the model has moved. That is

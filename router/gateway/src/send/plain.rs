@@ -13,14 +13,14 @@ use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{RequestEvent, needs_prefill};
 use router_monitor::Engine;
-use router_openai::{ApiPath, GenerationProgress, has_only_comments};
+use router_openai::{ApiPath, ChunkProgressSignal, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::aborted::mark_abort_as_unavailable;
 use super::connection::EngineError;
 use super::peers::{FALLBACK_HEADER, MODELS_HEADER};
 use super::upstream::{EngineAnswer, OPENING_BYTES_MAX, STATUS_WITHOUT_TOKEN};
-use super::{Answered, EngineAttemptPlan, Sender};
+use super::{Answered, EngineAttemptPlan, RetryingRequestSender};
 use crate::reach::REACHED_HEADER;
 use crate::request::{REQUEST_ID, remove_hop_by_hop_headers};
 
@@ -36,7 +36,7 @@ const SILENCE_BEFORE_SENDING_MAX: Duration = Duration::from_secs(15);
 /// How often a request that waits for a silent peer looks whether the peer is heard.
 const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     pub(super) async fn send_plain(&mut self, current: &EngineAttemptPlan) -> Answered {
         self.report_sending(current);
 
@@ -169,7 +169,8 @@ impl Sender<'_> {
         if !unsent.is_empty() {
             answer.opening = [unsent, take(&mut answer.opening)].concat().into();
         }
-        if let GenerationProgress::Error(status) = GenerationProgress::of_opening(&answer.opening) {
+        if let ChunkProgressSignal::Error(status) = ChunkProgressSignal::of_opening(&answer.opening)
+        {
             answer.status = status;
         }
         Ok(answer)
@@ -195,7 +196,7 @@ impl Sender<'_> {
             ApiPath::of(self.request.path.path()),
             ApiPath::Chat | ApiPath::Messages
         ) && opening.len() < OPENING_BYTES_MAX
-            && GenerationProgress::of_opening(opening) == GenerationProgress::None
+            && ChunkProgressSignal::of_opening(opening) == ChunkProgressSignal::None
     }
 
     fn offer_head(&mut self, engine: &Engine, answer: &EngineAnswer) {

@@ -23,14 +23,14 @@ use std::time::Duration;
 use router_monitor::{HealthTier, Outcome, PathFault};
 
 use report::AttemptResultKind;
-pub(super) use report::{AttemptReport, Failure, PathSide, Reply, ReplyOrigin};
+pub(super) use report::{AttemptReport, Failure, PathSide, ReplyOrigin, ReplySummary};
 
 /// A request that crashes engines must not reach all of them. Another gateway gets one attempt fewer if
 /// the request could go elsewhere after it.
 pub(super) const REACHED_MAX: usize = 3;
 
 /// The suspicion of an engine that has reported its pair's failure, and of a part that was only on the
-/// failed path. [`PathStatus`] is on the same scale.
+/// failed path. [`PathHealthRating`] is on the same scale.
 const REPORTER: u32 = 2;
 const BYSTANDER: u32 = 1;
 
@@ -56,7 +56,7 @@ pub(super) enum KvSourceKind {
 
 /// What other requests have shown of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PathStatus {
+pub(super) enum PathHealthRating {
     Good = 0,
     /// One of its engines has just been full, or has failed a request.
     RefusedLately = 1,
@@ -74,7 +74,7 @@ pub(super) struct AttemptPlan<E> {
 
 /// What the rules need to know of a request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct RequestFacts {
+pub(super) struct RequestRetryConstraints {
     pub(super) names_model: bool,
     /// The decision has named a rank of its first choice.
     pub(super) names_rank: bool,
@@ -86,7 +86,7 @@ pub(super) struct RequestFacts {
 
 /// What an attempt says about the [`PathSide`] that has ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AttemptVerdict {
+pub(super) enum AttemptHealthVerdict {
     /// The rest of the request's life will tell.
     Open,
     Ended(Outcome),
@@ -96,7 +96,7 @@ pub(super) enum AttemptVerdict {
     PathSuspect(PathFault),
 }
 
-const BLAMELESS: AttemptVerdict = AttemptVerdict::Ended(Outcome::Unknown);
+const BLAMELESS: AttemptHealthVerdict = AttemptHealthVerdict::Ended(Outcome::Unknown);
 
 /// What the driver is to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,8 +110,8 @@ pub(super) enum RetryAction {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RetryStep {
-    pub(super) verdict: AttemptVerdict,
+pub(super) struct RetryDecision {
+    pub(super) verdict: AttemptHealthVerdict,
     pub(super) next: RetryAction,
     /// The client gets this attempt's answer, unless a better one comes.
     pub(super) keeps_answer: bool,
@@ -129,7 +129,7 @@ pub(super) enum Refusal {
 
 /// Decides on the next attempt of one request, from what its earlier attempts have shown.
 pub(super) struct RetryPolicy<E> {
-    request: RequestFacts,
+    request: RequestRetryConstraints,
     first_choice: Option<E>,
     /// The number of engines that have received the request.
     reached: usize,
@@ -153,7 +153,7 @@ pub(super) struct RetryPolicy<E> {
 }
 
 impl<E: Destination> RetryPolicy<E> {
-    pub(super) fn new(mut request: RequestFacts, first_choice: Option<E>) -> Self {
+    pub(super) fn new(mut request: RequestRetryConstraints, first_choice: Option<E>) -> Self {
         // Every request may reach one engine here. A KV transfer can be read only once, so a request
         // that brings one gets no second engine, and no second attempt without its rank.
         let reached = if request.is_single_use {
@@ -230,7 +230,7 @@ impl<E: Destination> RetryPolicy<E> {
     /// The first of the least suspect `candidates`. They are read only up to one without suspicion.
     pub(super) fn choose(
         &self,
-        candidates: impl Iterator<Item = (AttemptPath<E>, PathStatus)>,
+        candidates: impl Iterator<Item = (AttemptPath<E>, PathHealthRating)>,
     ) -> Option<AttemptPath<E>> {
         if self.reached >= REACHED_MAX {
             return None;
@@ -271,7 +271,7 @@ impl<E: Destination> RetryPolicy<E> {
     }
 
     /// Judges an attempt.
-    pub(super) fn on(&mut self, path: &AttemptPath<E>, report: AttemptReport) -> RetryStep {
+    pub(super) fn on(&mut self, path: &AttemptPath<E>, report: AttemptReport) -> RetryDecision {
         let meaning = report.meaning(self.request.names_model);
         self.count(path, report, meaning);
 
@@ -294,7 +294,7 @@ impl<E: Destination> RetryPolicy<E> {
                 }
                 step(BLAMELESS, RetryAction::RepeatWithoutRank)
             }
-            _ => RetryStep {
+            _ => RetryDecision {
                 keeps_answer: self.note_for_client(report, meaning),
                 ..self.judge(path, report, meaning)
             },
@@ -326,7 +326,7 @@ impl<E: Destination> RetryPolicy<E> {
         kv_source: &E,
         report: AttemptReport,
         meaning: AttemptResultKind,
-    ) -> RetryStep {
+    ) -> RetryDecision {
         if report.may_be_about_rank() {
             return step(BLAMELESS, RetryAction::RepeatWithoutRank);
         }
@@ -353,9 +353,9 @@ impl<E: Destination> RetryPolicy<E> {
         path: &AttemptPath<E>,
         report: AttemptReport,
         meaning: AttemptResultKind,
-    ) -> RetryStep {
+    ) -> RetryDecision {
         let next = match meaning {
-            AttemptResultKind::Final => return step(AttemptVerdict::Open, RetryAction::End),
+            AttemptResultKind::Final => return step(AttemptHealthVerdict::Open, RetryAction::End),
             AttemptResultKind::NoAnswer(Failure::Silent(_)) => RetryAction::End,
             AttemptResultKind::NotHere(status) if report.is_refused_by_path() => {
                 RetryAction::BetterEngine(status)
@@ -367,11 +367,11 @@ impl<E: Destination> RetryPolicy<E> {
         let verdict = match meaning {
             AttemptResultKind::Failed(status) if is_pair => {
                 self.suspect_pair(path, report.side);
-                AttemptVerdict::PathSuspect(PathFault::Status(status))
+                AttemptHealthVerdict::PathSuspect(PathFault::Status(status))
             }
             _ if report.side == PathSide::Both => {
                 self.suspect_pair(path, report.side);
-                AttemptVerdict::PathSuspect(PathFault::NoAnswer)
+                AttemptHealthVerdict::PathSuspect(PathFault::NoAnswer)
             }
             _ if report.is_from_peer() => {
                 self.answered_peers.push(path.engine.clone());
@@ -479,8 +479,8 @@ impl<E> AttemptPath<E> {
     }
 }
 
-fn step(verdict: AttemptVerdict, next: RetryAction) -> RetryStep {
-    RetryStep {
+fn step(verdict: AttemptHealthVerdict, next: RetryAction) -> RetryDecision {
+    RetryDecision {
         verdict,
         next,
         keeps_answer: false,

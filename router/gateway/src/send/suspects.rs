@@ -7,7 +7,7 @@ use std::sync::Arc;
 use router_monitor::{Attempt, Engine, Outcome, Path, PathFault};
 
 use super::EnginePath;
-use super::retry_policy::{AttemptVerdict, KvSourceKind, blame};
+use super::retry_policy::{AttemptHealthVerdict, KvSourceKind, blame};
 
 #[derive(Default)]
 pub(super) struct SuspectedFailures {
@@ -28,25 +28,25 @@ impl SuspectedFailures {
     /// `engine` is the part of `path` that has ended the attempt, and `attempt` is the request there.
     pub(super) fn note(
         &mut self,
-        verdict: AttemptVerdict,
+        verdict: AttemptHealthVerdict,
         path: &EnginePath,
         engine: &Engine,
         attempt: Option<Attempt>,
     ) {
         if !matches!(
             verdict,
-            AttemptVerdict::Ended(Outcome::Unknown | Outcome::Busy)
+            AttemptHealthVerdict::Ended(Outcome::Unknown | Outcome::Busy)
         ) {
             engine.check_soon();
         }
 
         match (verdict, attempt) {
-            (AttemptVerdict::Ended(outcome), Some(mut attempt)) => attempt.end(outcome),
-            (AttemptVerdict::Suspect, Some(mut attempt)) => {
+            (AttemptHealthVerdict::Ended(outcome), Some(mut attempt)) => attempt.end(outcome),
+            (AttemptHealthVerdict::Suspect, Some(mut attempt)) => {
                 attempt.stop_timing();
                 self.engines.push(attempt);
             }
-            (AttemptVerdict::PathSuspect(fault), _) => self.paths.push((path.clone(), fault)),
+            (AttemptHealthVerdict::PathSuspect(fault), _) => self.paths.push((path.clone(), fault)),
             _ => {}
         }
     }

@@ -19,28 +19,28 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent};
-use router_monitor::PromptSize;
-use router_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodies};
+use router_monitor::PromptProfile;
+use router_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodyBuilder};
 use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;
 use super::connection::EngineError;
 use super::retry_policy::{KvSourceKind, PathSide};
 use super::upstream::{EngineAnswer, TRANSFER_STEP_MAX};
-use super::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
+use super::{Answered, EngineAttemptPlan, FinishedAttempt, RetryingRequestSender};
 use crate::settings::GatewaySettings;
 
 /// How often a waiting request looks at the states of its engines.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     pub(super) async fn send_with_kv_source(
         &mut self,
         current: &EngineAttemptPlan,
         source_kind: KvSourceKind,
         transfers: &mut KvTransferPlan,
     ) -> FinishedAttempt {
-        let suits = |bodies: &TransferBodies| {
+        let suits = |bodies: &TransferBodyBuilder| {
             source_kind == KvSourceKind::NeededPrefill || bodies.suit_vllm()
         };
         let Some(bodies) = transfers.bodies().await.filter(suits) else {
@@ -132,7 +132,7 @@ impl Sender<'_> {
 
     /// Begins to time a decode engine, which computes none of the prompt.
     fn begin_decode_attempt(&mut self, transfers: &KvTransferPlan) {
-        let prompt = Some(PromptSize {
+        let prompt = Some(PromptProfile {
             tokens: 0,
             is_streamed: transfers.is_streamed,
             is_multimodal: transfers.is_multimodal,
@@ -143,7 +143,7 @@ impl Sender<'_> {
 
 async fn with_prefill_half(
     mut answered: Answered,
-    bodies: &TransferBodies,
+    bodies: &TransferBodyBuilder,
     prefill_answer: Vec<u8>,
 ) -> Answered {
     if let Ok(answer) = &mut answered

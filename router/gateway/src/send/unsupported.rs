@@ -5,9 +5,9 @@ use router_decision::{KvTransferPlan, needs_prefill};
 use router_monitor::Engine;
 use router_openai::sglang_refusal_of_path;
 
-use super::Sender;
+use super::RetryingRequestSender;
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     /// Also notes the refusal that the client gets if there is no other path.
     pub(super) async fn find_unsupported_at(
         &mut self,

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use router_decision::AllowedAttempt;
 use router_monitor::{Engine, EngineId};
-use router_openai::{GenerationProgress, PrefillResponseFields};
+use router_openai::{ChunkProgressSignal, PrefillResponseFields};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
@@ -113,10 +113,10 @@ impl EngineAnswer {
                 return Ok(Some(STATUS_WITHOUT_TOKEN));
             }
 
-            match GenerationProgress::of_opening(&self.opening) {
-                GenerationProgress::None => {}
-                GenerationProgress::Token => break,
-                GenerationProgress::Error(status) => return Ok(Some(status)),
+            match ChunkProgressSignal::of_opening(&self.opening) {
+                ChunkProgressSignal::None => {}
+                ChunkProgressSignal::Token => break,
+                ChunkProgressSignal::Error(status) => return Ok(Some(status)),
             }
         }
         Ok(None)

@@ -112,7 +112,7 @@ impl Hash for StoredObjectQuery {
 }
 
 /// The searches that wait for the background task.
-pub(crate) struct SearchQueue {
+pub(crate) struct ObjectSearchQueue {
     /// Each lane has one permit, which a search holds until it starts.
     lanes: [Arc<Semaphore>; LANES],
     sender: mpsc::Sender<QueuedObjectSearch>,
@@ -125,7 +125,7 @@ struct QueuedObjectSearch {
     lane: OwnedSemaphorePermit,
 }
 
-impl Default for SearchQueue {
+impl Default for ObjectSearchQueue {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(LANES);
         Self {
@@ -136,7 +136,7 @@ impl Default for SearchQueue {
     }
 }
 
-impl SearchQueue {
+impl ObjectSearchQueue {
     /// Waits for a search of the whole fleet. `client` is a hash of who asks.
     pub(super) async fn search(
         &self,

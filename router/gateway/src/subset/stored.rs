@@ -13,7 +13,7 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
 use memchr::memmem::{find, find_iter};
 use quick_cache::sync::Cache;
-use router_decision::{OtherPickers, names_conversation};
+use router_decision::{OtherPickerQueryClient, names_conversation};
 use router_monitor::{Engine, EngineId, PoolSnapshot};
 use router_openai::{Refused, names_model, parse_body};
 use serde::Deserialize;
@@ -41,7 +41,7 @@ const ID_BYTES_MAX: usize = 256;
 const HEAD_BYTES: usize = 4 << 10;
 
 /// A route whose body may refer to an object.
-struct ReferringRoute {
+struct ObjectReferenceField {
     path_end: &'static str,
     /// With its quotes.
     field: &'static str,
@@ -49,20 +49,20 @@ struct ReferringRoute {
     collection: &'static str,
 }
 
-const REFERRING_ROUTES: [ReferringRoute; 2] = [
-    ReferringRoute {
+const REFERRING_ROUTES: [ObjectReferenceField; 2] = [
+    ObjectReferenceField {
         path_end: "/responses",
         field: "\"previous_response_id\"",
         collection: "/v1/responses",
     },
-    ReferringRoute {
+    ObjectReferenceField {
         path_end: "/batches",
         field: "\"input_file_id\"",
         collection: "/v1/files",
     },
 ];
 
-pub(crate) struct StoredObjects {
+pub(crate) struct StoredObjectLocations {
     /// By the object's id.
     engines: Cache<String, EngineId>,
     /// The engines of each conversation's latest objects, newest first.
@@ -74,7 +74,7 @@ pub(crate) struct StoredObjects {
 
 /// Looks for the id in an answer that passes.
 pub(crate) struct ObjectIdScanner {
-    objects: Arc<StoredObjects>,
+    objects: Arc<StoredObjectLocations>,
     conversation: Option<u64>,
     head: Vec<u8>,
 }
@@ -154,7 +154,7 @@ impl Gateway {
     }
 }
 
-impl Default for StoredObjects {
+impl Default for StoredObjectLocations {
     fn default() -> Self {
         Self {
             engines: Cache::new(OBJECTS_MAX),
@@ -165,9 +165,9 @@ impl Default for StoredObjects {
     }
 }
 
-impl StoredObjects {
+impl StoredObjectLocations {
     /// Objects about which the other gateways can ask.
-    pub(crate) fn shared_with(others: Option<&OtherPickers>) -> Arc<Self> {
+    pub(crate) fn shared_with(others: Option<&OtherPickerQueryClient>) -> Arc<Self> {
         let objects = Arc::new(Self::default());
         if let Some(others) = others {
             let objects = Arc::clone(&objects);
@@ -378,7 +378,7 @@ mod tests {
 data: {"response":{"previous_response_id":"resp_0","id" : "resp_12ab","object":"response"}}"#;
 
         for piece in [1, 7, 1_000] {
-            let objects = Arc::new(StoredObjects::default());
+            let objects = Arc::new(StoredObjectLocations::default());
             let tap_of = |path| objects.tap(&Method::POST, path, &HeaderMap::new());
             let mut tap = tap_of("/v1/responses").unwrap();
 

@@ -12,7 +12,7 @@ use common_engine::EngineKind::{self, Sglang, Vllm};
 use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{Discovery, PoolEndpoint, PoolView};
 use router_gateway::Keys;
-use router_monitor::{EngineLoad, Engines, MonitorSettings};
+use router_monitor::{EngineMetricsSample, Engines, MonitorSettings};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -286,7 +286,7 @@ async fn kv_transfer_is_cancelled_when_either_engine_goes_down() {
 
         // Work on other requests, so that standing still is not the cause.
         let engine = Arc::clone(&apart.gateway.engines.current().engines[0]);
-        let mut sample = EngineLoad::of(Default::default());
+        let mut sample = EngineMetricsSample::of(Default::default());
         let mut closed = std::pin::pin!(asked.closed());
         while timeout(PATIENCE / 100, &mut closed).await.is_err() {
             sample.load.kv_usage = 0.5 - sample.load.kv_usage;
@@ -307,7 +307,7 @@ async fn prefill_engine_loss_retries_an_unstreamed_request_only_if_it_may_still_
         let (_first, began) = (apart.decode.next().await, Instant::now());
 
         let snapshot = apart.gateway.engines.current();
-        let mut sample = EngineLoad::of(Default::default());
+        let mut sample = EngineMetricsSample::of(Default::default());
         let mut after_death = 0;
         while after_death < 10 && apart.decode.requests.is_empty() {
             // The engine works on other requests, and has a queue in the end.

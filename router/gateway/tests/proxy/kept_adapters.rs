@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use http::Request;
-use router_monitor::{AdapterRecord, Engine};
+use router_monitor::{AdapterCommandRecord, Engine};
 use serde_json::{Value, json};
 
 use crate::fleet::{Site, eventually};
@@ -68,7 +68,7 @@ async fn kept_adapter_is_loaded_on_new_engines_of_its_base_model_only_if_listed(
     let site = Site::start().await;
     let engines = &site.gateway.engines;
     let record = Arc::unwrap_or_clone(operated.gateway.engines.adapter_records(&mut 0).remove(0));
-    engines.take_adapter_record(AdapterRecord {
+    engines.take_adapter_record(AdapterCommandRecord {
         name: "never-loaded".to_owned(),
         ..record.clone()
     });

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use router_decision::PickerSettings;
-use router_monitor::{MeanLoad, PickerLoad};
+use router_monitor::{MeanLoad, PickerSideClusterLoad};
 use tokio::net::TcpStream;
 
 use crate::fleet::{Site, eventually};
@@ -110,7 +110,7 @@ async fn held_new_conversations_saturate_only_their_model_and_spare_later_turns(
     site.list(&[first.address, second.address], &[]).await;
     site.gateway.engines.asked().await;
 
-    let mut pickers = PickerLoad::default();
+    let mut pickers = PickerSideClusterLoad::default();
     pickers.backlogs.entry("q".to_owned()).or_default().held = 30;
     let models = site.gateway.engines.cluster_load(&pickers).models;
 

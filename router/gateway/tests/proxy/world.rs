@@ -10,7 +10,7 @@ use router_decision::{
     Scorers, allowed,
 };
 use router_discovery::{
-    Discovery, PeerSettings, PoolEndpoint, PoolView, PreciseRoutingPolicy, Strategy,
+    DeclaredBlockHashing, Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy,
 };
 use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
@@ -80,7 +80,7 @@ pub(crate) fn view_of(engines: &[SocketAddr], peers: Vec<PeerSettings>) -> PoolV
         synced: true,
         endpoints: endpoints.collect(),
         peers: peers.map(Arc::new).collect(),
-        strategy: Strategy::Tracking(PreciseRoutingPolicy::default()),
+        strategy: Strategy::Tracking(DeclaredBlockHashing::default()),
         ..PoolView::default()
     }
 }

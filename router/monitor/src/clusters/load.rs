@@ -21,7 +21,7 @@ pub struct ClusterLoad {
     pub(crate) gateway: Option<u64>,
     /// Changes with the list of models, which is long and so is read only then.
     pub models_hash: u64,
-    /// The cluster's own limit. Release 4c3813dc leaves it out, and has no [`LoadNotes`].
+    /// The cluster's own limit. Release 4c3813dc leaves it out, and has no [`ExtraLoadSignals`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) saturated_waiting: Option<u32>,
     pub all: MeanLoad,
@@ -32,7 +32,7 @@ pub struct ClusterLoad {
     pub(super) short: Vec<ShortLoad>,
     /// The notes of those models that have any, by their position in `short`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) short_notes: BTreeMap<usize, LoadNotes>,
+    pub(super) short_notes: BTreeMap<usize, ExtraLoadSignals>,
 }
 
 /// The first fields of a [`MeanLoad`], as a JSON array. Release 4c3813dc refuses any other length.
@@ -53,7 +53,7 @@ pub struct MeanLoad {
     /// The capacity of the largest KV cache; 0: unknown.
     pub kv_tokens: u32,
     #[serde(skip_serializing_if = "is_default")]
-    pub notes: LoadNotes,
+    pub notes: ExtraLoadSignals,
     /// The reader's copy of [`ClusterLoad::saturated_waiting`].
     #[serde(skip)]
     pub(super) saturated_waiting: Option<u32>,
@@ -62,7 +62,7 @@ pub struct MeanLoad {
 /// What a cluster says about a load beside its means. A cluster with room and metrics says none of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LoadNotes {
+pub struct ExtraLoadSignals {
     /// For each rank, the requests that only some new ones wait behind: those of tenants at their limit,
     /// those that admission by cache holds, and those that engines pass over.
     #[serde(skip_serializing_if = "is_default")]
@@ -131,7 +131,7 @@ impl MeanLoad {
         )
     }
 
-    fn from_short(short: ShortLoad, notes: LoadNotes) -> Self {
+    fn from_short(short: ShortLoad, notes: ExtraLoadSignals) -> Self {
         let (ranks, waiting, running, kv_usage, reply_tokens, kv_tokens) = short;
         Self {
             ranks,
@@ -265,7 +265,7 @@ mod tests {
     fn load_notes_round_trip_in_both_forms_and_stay_backward_compatible() {
         let mut long: ClusterLoad = serde_json::from_str(RELEASED).unwrap();
         long.saturated_waiting = Some(1);
-        long.models.get_mut("b").unwrap().notes = LoadNotes {
+        long.models.get_mut("b").unwrap().notes = ExtraLoadSignals {
             deferred: 1.5,
             saturated: true,
             holds_new_contexts: true,

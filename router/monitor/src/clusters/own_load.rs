@@ -8,12 +8,12 @@ use hashbrown::HashMap;
 use router_cost::{EngineCapacity, PickerBacklog, Policy};
 
 use crate::{
-    ClusterLoad, Engine, EngineId, EngineLoad, Engines, HealthTier, MeanLoad, PoolSnapshot,
+    ClusterLoad, Engine, EngineId, EngineMetricsSample, Engines, HealthTier, MeanLoad, PoolSnapshot,
 };
 
 /// The part of a cluster's load that no engine's metrics show, as a sum over all its pickers.
 #[derive(Debug, Default)]
-pub struct PickerLoad {
+pub struct PickerSideClusterLoad {
     pub limits: Policy,
     /// By the name that the requests ask for.
     pub backlogs: BTreeMap<String, PickerBacklog>,
@@ -22,9 +22,9 @@ pub struct PickerLoad {
 }
 
 /// An engine that takes requests, with its share of those that wait in pickers.
-struct WorkingEngine<'a> {
+struct ServingEngineLoad<'a> {
     engine: &'a Engine,
-    sample: Option<Arc<EngineLoad>>,
+    sample: Option<Arc<EngineMetricsSample>>,
     in_flight: u32,
     queued: f64,
     at_limit: f64,
@@ -33,7 +33,7 @@ struct WorkingEngine<'a> {
 
 impl Engines {
     /// The load of this cluster's own engines, with the requests that wait for them.
-    pub fn cluster_load(&self, pickers: &PickerLoad) -> ClusterLoad {
+    pub fn cluster_load(&self, pickers: &PickerSideClusterLoad) -> ClusterLoad {
         let snapshot = self.current();
         let answering = snapshot.engines.iter().filter(|engine| engine.answers());
         let lists: Vec<_> = answering.filter_map(|engine| engine.models()).collect();
@@ -93,11 +93,14 @@ impl Engines {
 
 /// A backlog is spread over the engines that it waits for. So it counts for every name that those engines
 /// serve, such as an adapter's base model.
-fn working_engines<'a>(snapshot: &'a PoolSnapshot, pickers: &PickerLoad) -> Vec<WorkingEngine<'a>> {
+fn working_engines<'a>(
+    snapshot: &'a PoolSnapshot,
+    pickers: &PickerSideClusterLoad,
+) -> Vec<ServingEngineLoad<'a>> {
     let mut all = Vec::new();
     for engine in &snapshot.engines {
         if engine.health_tier() < HealthTier::LastResort && !engine.leads_back() {
-            all.push(WorkingEngine {
+            all.push(ServingEngineLoad {
                 engine,
                 sample: engine.load(),
                 in_flight: pickers.in_flight.get(&engine.id).copied().unwrap_or(0),
@@ -152,7 +155,7 @@ struct LoadSum {
 }
 
 impl LoadSum {
-    fn add(&mut self, working: &WorkingEngine<'_>) {
+    fn add(&mut self, working: &ServingEngineLoad<'_>) {
         self.queued += working.queued;
         self.held += working.held;
         self.deferred += working.at_limit;
@@ -184,12 +187,12 @@ impl LoadSum {
         }
     }
 
-    fn add_prefill(&mut self, sample: &EngineLoad) {
+    fn add_prefill(&mut self, sample: &EngineMetricsSample) {
         self.prefill_ranks += sample.rank_count();
         self.prefill_waiting += f64::from(sample.load.queued());
     }
 
-    fn mean(&self, pickers: &PickerLoad) -> MeanLoad {
+    fn mean(&self, pickers: &PickerSideClusterLoad) -> MeanLoad {
         let ranks = self.sampled_ranks + self.unknown_ranks;
         let per_rank = |sum: f64| sum / f64::from(ranks.max(1));
         let per_sampled_rank = |sum: f64| sum / f64::from(self.sampled_ranks.max(1));

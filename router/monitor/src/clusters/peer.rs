@@ -16,7 +16,7 @@ use router_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::{Instant, sleep};
 
 use crate::health::{Health, SILENT_AFTER};
-use crate::{ClusterLoad, Engine, EngineId, EngineLoad, MeanLoad};
+use crate::{ClusterLoad, Engine, EngineId, EngineMetricsSample, MeanLoad};
 
 /// The pause between two queries. The mean of many engines changes slowly.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -34,21 +34,21 @@ pub struct Peer {
     pub(crate) key: EngineApiKey,
     /// See [`Engine::candidate_id`].
     pub(super) candidate_id: Mutex<Option<EngineId>>,
-    sample: ArcSwapOption<PeerSample>,
+    sample: ArcSwapOption<PeerLoadSample>,
     is_lost: AtomicBool,
     refuses_connections: AtomicBool,
     pub(crate) requests: AtomicU64,
     findings: Diagnoses,
 }
 
-struct PeerSample {
+struct PeerLoadSample {
     load: ClusterLoad,
     round_trip: Duration,
     received_at: Instant,
 }
 
 /// Why a peer's load is unknown or useless.
-struct LoadFailure {
+struct PeerLoadPollFailure {
     seen: String,
     advice: &'static str,
 }
@@ -111,7 +111,7 @@ impl Peer {
         self.sample.load().as_ref()?.load.gateway
     }
 
-    fn diagnose(&self, failure: Option<LoadFailure>) {
+    fn diagnose(&self, failure: Option<PeerLoadPollFailure>) {
         let name = &self.settings.name;
         let mut findings = Vec::new();
         if let Some(failure) = failure {
@@ -174,7 +174,7 @@ impl Engine {
     /// Takes a load that a peer has just answered, for a caller that polls the peer itself.
     pub fn peer_sampled(&self, load: ClusterLoad, round_trip: Duration) {
         let received_at = Instant::now();
-        let sample = Arc::new(PeerSample {
+        let sample = Arc::new(PeerLoadSample {
             load,
             round_trip,
             received_at,
@@ -184,8 +184,8 @@ impl Engine {
         }
     }
 
-    fn take_peer_sample(&self, peer: &Peer, sample: &Arc<PeerSample>, sent_at: Instant) {
-        let mut mean = EngineLoad::of(sample.load.all.load());
+    fn take_peer_sample(&self, peer: &Peer, sample: &Arc<PeerLoadSample>, sent_at: Instant) {
+        let mut mean = EngineMetricsSample::of(sample.load.all.load());
         mean.sampled_at = sent_at;
         self.sampled(mean);
         peer.sample.store(Some(Arc::clone(sample)));
@@ -222,7 +222,7 @@ struct PeerPoller<'e> {
 }
 
 impl PeerPoller<'_> {
-    async fn poll(&mut self) -> Result<(), LoadFailure> {
+    async fn poll(&mut self) -> Result<(), PeerLoadPollFailure> {
         let sent_at = Instant::now();
         let sample = Arc::new(self.fetch_sample().await?);
         self.engine.take_peer_sample(self.peer, &sample, sent_at);
@@ -230,7 +230,7 @@ impl PeerPoller<'_> {
         self.follow_models(sample.load.models_hash).await;
 
         if sample.load.gateway == Some(self.engine.shared.id) {
-            return Err(LoadFailure {
+            return Err(PeerLoadPollFailure {
                 seen: "this gateway's own load".to_owned(),
                 advice: SELF_ADVICE,
             });
@@ -238,7 +238,7 @@ impl PeerPoller<'_> {
         Ok(())
     }
 
-    async fn fetch_sample(&mut self) -> Result<PeerSample, LoadFailure> {
+    async fn fetch_sample(&mut self) -> Result<PeerLoadSample, PeerLoadPollFailure> {
         // A peer answers in the short form if the names of its models are still those of `last`.
         let sent_at = Instant::now();
         let last = self.peer.sample.load_full();
@@ -266,7 +266,7 @@ impl PeerPoller<'_> {
         if let Some(last) = &last {
             load.take_names_of(&last.load);
         }
-        Ok(PeerSample {
+        Ok(PeerLoadSample {
             load,
             round_trip: self.shortest_round_trip(round_trip),
             received_at: Instant::now(),
@@ -318,17 +318,19 @@ fn explains_waits(load: &ClusterLoad) -> bool {
     load.all.ranks > 0 && (is_busy || has_broken_model)
 }
 
-fn read_load(answer: Result<EngineResponse, EngineCallError>) -> Result<ClusterLoad, LoadFailure> {
+fn read_load(
+    answer: Result<EngineResponse, EngineCallError>,
+) -> Result<ClusterLoad, PeerLoadPollFailure> {
     const NETWORK: &str =
         "check its gateway, the link, the URL's scheme, and that SSL_CERT_FILE has its authority";
     const OTHER: &str = "give the URL of the clients' port of `kvatlas gateway`, or upgrade it";
 
-    let answer = answer.map_err(|error| LoadFailure {
+    let answer = answer.map_err(|error| PeerLoadPollFailure {
         seen: with_causes(&error),
         advice: NETWORK,
     })?;
     if answer.status == StatusCode::OK {
-        return serde_json::from_slice(&answer.body).map_err(|_| LoadFailure {
+        return serde_json::from_slice(&answer.body).map_err(|_| PeerLoadPollFailure {
             seen: "a response that is not a load report".to_owned(),
             advice: OTHER,
         });
@@ -340,5 +342,5 @@ fn read_load(answer: Result<EngineResponse, EngineCallError>) -> Result<ClusterL
         _ => OTHER,
     };
     let seen = format!("status {}", answer.status.as_u16());
-    Err(LoadFailure { seen, advice })
+    Err(PeerLoadPollFailure { seen, advice })
 }

@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-use common_engine::{EngineIdentity, EngineRelease, KvConnector, RankHeaderRoute, TransferRole};
+use common_engine::{
+    EngineRelease, EngineReportedConfig, KvConnector, RankHeaderApiGroup, TransferRole,
+};
 
 use crate::Engine;
 
@@ -59,7 +61,7 @@ impl Engine {
         self.reported(|identity| identity.bootstrap_port)
     }
 
-    /// See [`EngineIdentity::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
+    /// See [`EngineReportedConfig::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
     pub fn reported_ranks(&self) -> Option<Range<u32>> {
         let process = self.process.lock();
         let identity = process.identity.as_ref()?;
@@ -98,11 +100,11 @@ impl Engine {
     }
 
     /// False if the engine's version is known to ignore `x-data-parallel-rank` on this route.
-    pub fn obeys_rank_on(&self, route: RankHeaderRoute) -> bool {
+    pub fn obeys_rank_on(&self, route: RankHeaderApiGroup) -> bool {
         self.upgrade_for_ranks(route).is_none()
     }
 
-    pub(crate) fn upgrade_for_ranks(&self, route: RankHeaderRoute) -> Option<EngineRelease> {
+    pub(crate) fn upgrade_for_ranks(&self, route: RankHeaderApiGroup) -> Option<EngineRelease> {
         self.reported(|identity| {
             identity
                 .kind
@@ -111,7 +113,7 @@ impl Engine {
     }
 
     /// Takes the identity of an engine that is not polled.
-    pub fn identified(&self, identity: EngineIdentity) {
+    pub fn identified(&self, identity: EngineReportedConfig) {
         let mut process = self.process.lock();
         process.identity = Some(identity);
         process.has_told_identity = true;
@@ -121,7 +123,7 @@ impl Engine {
         self.shared.description_changed();
     }
 
-    fn reported<T>(&self, read: impl FnOnce(&EngineIdentity) -> Option<T>) -> Option<T> {
+    fn reported<T>(&self, read: impl FnOnce(&EngineReportedConfig) -> Option<T>) -> Option<T> {
         self.process.lock().identity.as_ref().and_then(read)
     }
 }

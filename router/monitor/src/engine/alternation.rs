@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{Engine, EngineLoad};
+use crate::{Engine, EngineMetricsSample};
 
 /// So many steps back within [`WINDOW`] are no restarts.
 const STEPS_BACK_MIN: usize = 3;
@@ -24,7 +24,7 @@ pub(crate) struct SharedAddressDetector {
 }
 
 impl SharedAddressDetector {
-    pub(crate) fn scraped(&mut self, sample: &EngineLoad) {
+    pub(crate) fn scraped(&mut self, sample: &EngineMetricsSample) {
         let start = sample.process_start_ms;
         let Some((start_before, work_before)) = self.last.replace((start, sample.work)) else {
             return;
@@ -70,7 +70,7 @@ mod tests {
     fn after(scrapes: &[(u64, i32)]) -> SharedAddressDetector {
         let mut alternation = SharedAddressDetector::default();
         for &(start, work) in scrapes {
-            let mut sample = EngineLoad::of(Load::default());
+            let mut sample = EngineMetricsSample::of(Load::default());
             sample.process_start_ms = (start > 0).then_some(start);
             sample.work = work.into();
             if work < 0 {

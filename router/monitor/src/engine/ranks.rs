@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use common_engine::RankHeaderRoute;
+use common_engine::RankHeaderApiGroup;
 use tokio::time::Instant;
 
 use crate::Engine;
@@ -21,7 +21,7 @@ pub(super) struct RankNumbering {
     refused_at: Option<Instant>,
     changed_at: Option<Instant>,
     /// A route that has had requests, and on which the engine ignores the header.
-    route_without_rank: Option<RankHeaderRoute>,
+    route_without_rank: Option<RankHeaderApiGroup>,
 }
 
 impl Engine {
@@ -45,15 +45,15 @@ impl Engine {
     }
 
     /// A request names no rank, because the engine would ignore it on this route.
-    pub fn sent_without_rank(&self, route: RankHeaderRoute) {
+    pub fn sent_without_rank(&self, route: RankHeaderApiGroup) {
         // The Responses API was the last to read the header, so its upgrade mends the other routes too.
         let mut numbering = self.numbering.lock();
-        if numbering.route_without_rank != Some(RankHeaderRoute::Responses) {
+        if numbering.route_without_rank != Some(RankHeaderApiGroup::Responses) {
             numbering.route_without_rank = Some(route);
         }
     }
 
-    pub(crate) fn route_without_rank(&self) -> Option<RankHeaderRoute> {
+    pub(crate) fn route_without_rank(&self) -> Option<RankHeaderApiGroup> {
         self.numbering.lock().route_without_rank
     }
 

@@ -18,7 +18,7 @@ const LOST_PATIENCE_DIVISOR: u32 = 4;
 
 /// Keeps an engine polled after it has left the pool.
 #[derive(Clone, Default)]
-pub struct PollingGuard(Arc<()>);
+pub struct KeepPollingGuard(Arc<()>);
 
 impl Engine {
     /// A front end asks [`has_lost_response`](Self::has_lost_response) after this silence.
@@ -26,7 +26,7 @@ impl Engine {
     /// It then asks again at this interval.
     pub const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-    pub fn keep_polled(&self) -> PollingGuard {
+    pub fn keep_polled(&self) -> KeepPollingGuard {
         self.polling.clone()
     }
 

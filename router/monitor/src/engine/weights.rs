@@ -7,7 +7,7 @@ use common_engine::{WeightsMatch, WeightsRevision};
 use router_discovery::PoolEndpoint;
 use serde::Deserialize;
 
-use super::{Engine, ProcessInfo};
+use super::{Engine, ObservedEngineProcess};
 
 /// The `weight_version` of vLLM and SGLang until somebody sets one.
 const NO_VERSION: &str = "default";
@@ -75,7 +75,7 @@ impl Engine {
     }
 
     /// The lock of `process` keeps an older update from overwriting a newer one.
-    pub(super) fn update_weights(&self, process: &ProcessInfo) {
+    pub(super) fn update_weights(&self, process: &ObservedEngineProcess) {
         let reported = process.reported_weights.clone().unwrap_or_default();
         let listed = WeightsRevision::new(self.models().as_deref(), process.revision_label.clone());
         let root = reported.model_path.or(listed.root);

@@ -17,12 +17,12 @@ use crate::{Engine, Engines};
 
 /// The outcomes at all engines, sorted by address.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Administered {
-    pub engines: Vec<EngineOutcome>,
+pub struct AdminCallResults {
+    pub engines: Vec<EngineAdminCallResult>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct EngineOutcome {
+pub struct EngineAdminCallResult {
     pub name: String,
     pub address: SocketAddr,
     /// The status is 2xx, and the body does not say `"success": false`.
@@ -35,7 +35,7 @@ pub struct EngineOutcome {
     pub error: Option<String>,
 }
 
-impl Administered {
+impl AdminCallResults {
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.engines.iter().all(|engine| engine.ok)
@@ -43,7 +43,7 @@ impl Administered {
 }
 
 /// Engines of the pool, of any role and in any state. Never empty.
-pub struct AdministeredEngines {
+pub struct AdminCallTargets {
     pub(crate) engines: Vec<Arc<Engine>>,
     /// Engines without a list of models are selected too, to be named as failed.
     pub(crate) is_by_model: bool,
@@ -51,7 +51,7 @@ pub struct AdministeredEngines {
     admin_key: Option<HeaderValue>,
 }
 
-impl AdministeredEngines {
+impl AdminCallTargets {
     /// For a request that is no administration.
     pub fn withhold_admin_key(&mut self) {
         self.admin_key = None;
@@ -71,7 +71,7 @@ impl Engines {
         &self,
         wanted: &str,
         may_use: impl Fn(&Engine) -> bool,
-    ) -> Result<AdministeredEngines, NoSuchEngine> {
+    ) -> Result<AdminCallTargets, NoSuchEngine> {
         let model = wanted.strip_prefix("model=");
         let is_wanted = |engine: &Engine| match model {
             Some(model) => engine.lists(model) != Some(false),
@@ -91,7 +91,7 @@ impl Engines {
         }
 
         engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
-        Ok(AdministeredEngines {
+        Ok(AdminCallTargets {
             engines,
             is_by_model: model.is_some(),
             is_all: wanted == "all",
@@ -103,10 +103,10 @@ impl Engines {
     /// each other. No engine acts on a request twice. On return, the lists of models are up to date.
     pub async fn administer(
         &self,
-        selection: AdministeredEngines,
+        selection: AdminCallTargets,
         request: impl Fn(&Engine) -> Result<Request<Bytes>, String>,
         timeout: Duration,
-    ) -> Administered {
+    ) -> AdminCallResults {
         let selected = &selection.engines;
         let first_request = selected.iter().find_map(|engine| request(engine).ok());
         let adapter_command =
@@ -133,7 +133,7 @@ impl Engines {
         }
 
         self.relist(None).await;
-        Administered { engines }
+        AdminCallResults { engines }
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) async fn administer_one(
     request: Result<Request<Bytes>, String>,
     admin_key: Option<&HeaderValue>,
     timeout: Duration,
-) -> EngineOutcome {
+) -> EngineAdminCallResult {
     let answer = match request {
         Ok(request) => {
             let answer = send_with_either_key(engine, request, admin_key, timeout).await;
@@ -176,7 +176,7 @@ async fn send_with_either_key(
     engine.client().send_once(request, timeout).await
 }
 
-fn outcome(engine: &Engine, answer: Result<EngineResponse, String>) -> EngineOutcome {
+fn outcome(engine: &Engine, answer: Result<EngineResponse, String>) -> EngineAdminCallResult {
     let json_or_text = |answer: &EngineResponse| {
         let body = &answer.body;
         serde_json::from_slice(body).unwrap_or_else(|_| String::from_utf8_lossy(body).into())
@@ -184,7 +184,7 @@ fn outcome(engine: &Engine, answer: Result<EngineResponse, String>) -> EngineOut
     let status = answer.as_ref().ok().map(|answer| answer.status);
     let body = answer.as_ref().map_or(Value::Null, json_or_text);
 
-    EngineOutcome {
+    EngineAdminCallResult {
         name: engine.endpoint.name.clone(),
         address: engine.id.address,
         // vLLM answers 200 with `"success": false` if its cache is in use and was not emptied.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common_engine::{RankHeaderRoute, TransferRole};
+use common_engine::{RankHeaderApiGroup, TransferRole};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use tokio::time::sleep;
 
@@ -183,8 +183,8 @@ fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
     let kind = engine.kind().unwrap_or_default();
     let version = engine.version().unwrap_or_default();
     let routes = match route {
-        RankHeaderRoute::Responses => "/v1/responses",
-        RankHeaderRoute::Other => "every route",
+        RankHeaderApiGroup::Responses => "/v1/responses",
+        RankHeaderApiGroup::Other => "every route",
     };
     Some(Diagnosis {
         level: Level::Warning,

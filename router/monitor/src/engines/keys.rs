@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
 /// The keys of a pool's engines and peers, as of the last [`refresh`](Self::refresh).
-pub struct EngineKeys {
+pub struct EnginesByHashKey {
     engines: Arc<Engines>,
     host: String,
     snapshot: Arc<PoolSnapshot>,
@@ -16,7 +16,7 @@ pub struct EngineKeys {
     by_id: HashMap<EngineId, u64>,
 }
 
-impl EngineKeys {
+impl EnginesByHashKey {
     /// An engine at a loopback address has the same key only at pickers with the same `host`.
     #[must_use]
     pub fn new(engines: Arc<Engines>, host: String) -> Self {

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use crate::MonitorSettings;
 use crate::clusters::GatewayLoopEvidence;
-use crate::health::PoolRequestOutcomes;
+use crate::health::PoolHealthBaseline;
 use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
 use crate::on_demand::OnDemandAdapters;
 use crate::paths::{ConnectorProbes, PathHealth};
-use crate::poll::{ScrapePace, WakeRounds};
+use crate::poll::{ScrapePace, WakePollRoundCounters};
 
 /// How long a request that failed at a working engine excuses other failures.
 const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
@@ -39,7 +39,7 @@ pub(crate) struct SharedPoolState {
     pub(crate) description_changes: Notify,
     /// Wakes all waiters when a scrape has ended, or the generation has moved.
     pub(crate) changes: Notify,
-    pub(crate) wake_rounds: watch::Sender<WakeRounds>,
+    pub(crate) wake_rounds: watch::Sender<WakePollRoundCounters>,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: PathHealth,
@@ -60,12 +60,12 @@ impl SharedPoolState {
         }
     }
 
-    pub(crate) fn evidence(&self) -> PoolRequestOutcomes {
+    pub(crate) fn evidence(&self) -> PoolHealthBaseline {
         let prefill_rate = self.prefill_rate.load(Relaxed);
         let bad_request_at = self.bad_request_at.load();
         let is_recent = |failed_at: &Arc<Instant>| failed_at.elapsed() < BAD_REQUESTS_FOR;
 
-        PoolRequestOutcomes {
+        PoolHealthBaseline {
             served: self.served_requests.load(Relaxed),
             has_bad_requests: bad_request_at.as_ref().is_some_and(is_recent),
             rate: (prefill_rate > 0).then_some(f64::from(prefill_rate)),

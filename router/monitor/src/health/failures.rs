@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Outcome, PoolRequestOutcomes};
+use super::{Outcome, PoolHealthBaseline};
 
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub(crate) struct RequestFailureTracker {
     streak: FailureStreak,
     /// Answers in a row that the engine began and did not finish.
     broken_off: u32,
@@ -33,14 +33,14 @@ struct FailureStreak {
     /// Failures with a success at another engine between them and the failure before.
     outliers: u32,
     last_at: Option<Instant>,
-    /// [`PoolRequestOutcomes::served`] at the last failure.
+    /// [`PoolHealthBaseline::served`] at the last failure.
     served: u64,
     is_engines_fault: bool,
 }
 
 /// Observations.
-impl Failures {
-    pub(crate) fn failed(&mut self, outcome: Outcome, pool: &PoolRequestOutcomes, now: Instant) {
+impl RequestFailureTracker {
+    pub(crate) fn failed(&mut self, outcome: Outcome, pool: &PoolHealthBaseline, now: Instant) {
         let streak = &mut self.streak;
         let others_served_meanwhile = streak.count > 0 && streak.served != pool.served;
         if outcome == Outcome::FailedAlone {
@@ -94,9 +94,9 @@ const SEVERAL: u32 = 3;
 const RECENT_FOR: Duration = Duration::from_secs(10);
 
 /// Rules.
-impl Failures {
+impl RequestFailureTracker {
     /// Each of three rules can show that the streak is the engine's fault.
-    pub(super) fn judge(&mut self, pool: &PoolRequestOutcomes, now: Instant) {
+    pub(super) fn judge(&mut self, pool: &PoolHealthBaseline, now: Instant) {
         let streak = &mut self.streak;
         streak.is_engines_fault |=
             streak.fails_alone(pool, now) || streak.is_proven() || streak.is_outlier();
@@ -127,7 +127,7 @@ impl Failures {
 impl FailureStreak {
     /// Several requests have failed here, and another engine has served one since. This shows nothing while bad
     /// requests are about.
-    fn fails_alone(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
+    fn fails_alone(&self, pool: &PoolHealthBaseline, now: Instant) -> bool {
         let has_failed_lately = self.count >= SEVERAL && self.last_is_within(RECENT_FOR, now);
         let others_served_since = self.served != pool.served;
 

@@ -12,7 +12,7 @@ const PASS_COUNTS_FOR: Duration = INTERVAL.saturating_add(Duration::from_secs(10
 const OWN_WORK_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GenerationCheck {
+pub(crate) enum TestGenerationStatus {
     Asked,
     Passed,
     Failed,
@@ -21,16 +21,16 @@ pub(crate) enum GenerationCheck {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct GenerationChecks {
-    last: Option<(GenerationCheck, Instant)>,
+pub(super) struct TestGenerationHistory {
+    last: Option<(TestGenerationStatus, Instant)>,
     passed_at: Option<Instant>,
 }
 
-impl GenerationChecks {
-    pub(super) fn note(&mut self, check: GenerationCheck, now: Instant) {
+impl TestGenerationHistory {
+    pub(super) fn note(&mut self, check: TestGenerationStatus, now: Instant) {
         self.last = Some((check, now));
-        if check != GenerationCheck::Asked {
-            self.passed_at = (check == GenerationCheck::Passed).then_some(now);
+        if check != TestGenerationStatus::Asked {
+            self.passed_at = (check == TestGenerationStatus::Passed).then_some(now);
         }
     }
 
@@ -42,7 +42,7 @@ impl GenerationChecks {
     /// Whether work in the metrics may be the check's, which says nothing about waiting requests.
     pub(super) fn may_cause_work(&self, now: Instant) -> bool {
         match self.last {
-            Some((GenerationCheck::Asked | GenerationCheck::Passed, noted_at)) => {
+            Some((TestGenerationStatus::Asked | TestGenerationStatus::Passed, noted_at)) => {
                 now.duration_since(noted_at) < OWN_WORK_WITHIN
             }
             _ => false,
@@ -55,6 +55,6 @@ impl GenerationChecks {
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        matches!(self.last, Some((GenerationCheck::Failed, _)))
+        matches!(self.last, Some((TestGenerationStatus::Failed, _)))
     }
 }

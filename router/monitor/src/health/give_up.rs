@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{AwaitedFirstToken, Health, MULTIMODAL_TIME, PoolRequestOutcomes};
+use super::{AwaitedFirstToken, Health, MULTIMODAL_TIME, PoolHealthBaseline};
 
 /// A request leaves an engine that has been silent for this long, or unhealthy without a sign of work.
 pub(crate) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
@@ -20,7 +20,7 @@ impl Health {
         &mut self,
         request: &AwaitedFirstToken,
         patience: Duration,
-        pool: &PoolRequestOutcomes,
+        pool: &PoolHealthBaseline,
         now: Instant,
     ) -> bool {
         let waited = now.duration_since(request.since);
@@ -51,7 +51,7 @@ impl Health {
             && self.progress.time_without_work(now) >= added_patience
     }
 
-    fn shortest_wait(&self, request: &AwaitedFirstToken, pool: &PoolRequestOutcomes) -> Duration {
+    fn shortest_wait(&self, request: &AwaitedFirstToken, pool: &PoolHealthBaseline) -> Duration {
         /// A request waits at least this much longer than its prompt may take.
         const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 
@@ -66,7 +66,7 @@ impl Health {
 /// For a response that has begun.
 impl Health {
     /// Whether the engine has long been silent, or says that it is unhealthy and shows no work.
-    pub(crate) fn is_lost(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
+    pub(crate) fn is_lost(&self, pool: &PoolHealthBaseline, now: Instant) -> bool {
         self.contact.unanswered_for(now) >= GIVEN_UP_AFTER
             || (self.is_unhealthy
                 && self.is_past(self.progress.worked_at, GIVEN_UP_AFTER, pool, now))
@@ -76,7 +76,7 @@ impl Health {
     pub(crate) fn has_hung_for(
         &self,
         time: Duration,
-        pool: &PoolRequestOutcomes,
+        pool: &PoolHealthBaseline,
         now: Instant,
     ) -> bool {
         let since = self.progress.worked_at.max(self.progress.idle_at);
@@ -88,7 +88,7 @@ impl Health {
         &self,
         since: Option<Instant>,
         time: Duration,
-        pool: &PoolRequestOutcomes,
+        pool: &PoolHealthBaseline,
         now: Instant,
     ) -> bool {
         let granted = time.saturating_add(

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{PoolRequestOutcomes, PromptSize};
+use super::{PoolHealthBaseline, PromptProfile};
 
 /// Prompt tokens a second, as a slowly falling maximum of all answers.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(crate) struct PrefillRate(Option<f64>);
 
 impl PrefillRate {
     /// Learns from a request that has got its first token, and returns the new rate.
-    pub(crate) fn measure(&mut self, prompt: PromptSize, took: Duration) -> Option<f64> {
+    pub(crate) fn measure(&mut self, prompt: PromptProfile, took: Duration) -> Option<f64> {
         /// The shortest prompt whose time says how fast an engine computes.
         const MEASURED_TOKENS_MIN: u32 = 256;
 
@@ -30,7 +30,7 @@ impl PrefillRate {
     }
 
     /// The longest that a prompt may take. An engine without a measured rate goes by another engine's.
-    pub(crate) fn time_for(&self, tokens: u32, pool: &PoolRequestOutcomes) -> Duration {
+    pub(crate) fn time_for(&self, tokens: u32, pool: &PoolHealthBaseline) -> Duration {
         /// Each token of a long prompt may be this many times slower than the measured ones.
         const SLOWDOWN: f64 = 4.0;
         /// The expected rate before any engine was measured.

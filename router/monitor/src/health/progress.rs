@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::PromptSize;
-use crate::EngineLoad;
+use super::PromptProfile;
+use crate::EngineMetricsSample;
 
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct EngineProgressTracker {
     pub(crate) activity: Option<ReportedActivity>,
     /// The last sign of work.
     pub(crate) worked_at: Option<Instant>,
@@ -66,8 +66,8 @@ pub(super) struct AbandonedRequests {
 pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// Observations.
-impl Progress {
-    pub(crate) fn wait(&mut self, prompt: PromptSize, now: Instant) -> AwaitedFirstToken {
+impl EngineProgressTracker {
+    pub(crate) fn wait(&mut self, prompt: PromptProfile, now: Instant) -> AwaitedFirstToken {
         self.advance(now);
 
         self.requests += 1;
@@ -149,7 +149,7 @@ impl Progress {
 }
 
 /// The waiting requests.
-impl Progress {
+impl EngineProgressTracker {
     pub(crate) fn time_without_work(&mut self, now: Instant) -> Duration {
         self.advance(now);
         self.waited
@@ -185,7 +185,7 @@ impl Progress {
 }
 
 /// What the metrics show.
-impl Progress {
+impl EngineProgressTracker {
     /// False without metrics.
     pub(super) fn reports_requests(&self) -> bool {
         self.activity
@@ -216,7 +216,7 @@ impl Progress {
 }
 
 impl ReportedActivity {
-    pub(crate) fn of(sample: &EngineLoad) -> Self {
+    pub(crate) fn of(sample: &EngineMetricsSample) -> Self {
         Self {
             running: sample.load.running,
             waiting: sample.load.waiting,

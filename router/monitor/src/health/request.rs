@@ -2,7 +2,7 @@
 
 /// A request's prompt.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct PromptSize {
+pub struct PromptProfile {
     /// Tokens that the engine has to compute.
     pub tokens: u32,
     pub is_streamed: bool,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{GenerationCheck, Health, PoolRequestOutcomes};
+use super::{Health, PoolHealthBaseline, TestGenerationStatus};
 
 /// The requests that should have had a token by now.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(crate) const MULTIMODAL_TIME: Duration = Duration::from_secs(60);
 
 /// Which requests are overdue.
 impl Health {
-    pub(super) fn overdue(&self, pool: &PoolRequestOutcomes) -> OverdueRequests {
+    pub(super) fn overdue(&self, pool: &PoolHealthBaseline) -> OverdueRequests {
         // No rule applies sooner.
         if self.progress.waited < DEGRADED_AFTER {
             return OverdueRequests::default();
@@ -36,7 +36,7 @@ impl Health {
     }
 
     /// The engine gets the time for the longest prompt that it may be computing.
-    fn time_for_prompts(&self, pool: &PoolRequestOutcomes) -> Duration {
+    fn time_for_prompts(&self, pool: &PoolHealthBaseline) -> Duration {
         let progress = &self.progress;
 
         // A step that left requests waiting and none running has ended without beginning another.
@@ -89,7 +89,7 @@ impl Health {
     }
 
     /// Whether the engine should be asked now if it can generate.
-    pub(crate) fn needs_generation_check(&self, pool: &PoolRequestOutcomes, now: Instant) -> bool {
+    pub(crate) fn needs_generation_check(&self, pool: &PoolHealthBaseline, now: Instant) -> bool {
         let is_overdue =
             self.progress.has_waiting_requests() && self.overdue(pool).by >= DEGRADED_AFTER;
         is_overdue && self.generation.may_ask(now)
@@ -104,16 +104,16 @@ impl Health {
     }
 
     /// A failed check makes the engine stalled at once, if requests have waited for it.
-    pub(crate) fn generation_checked(&mut self, check: GenerationCheck, now: Instant) {
+    pub(crate) fn generation_checked(&mut self, check: TestGenerationStatus, now: Instant) {
         match check {
-            GenerationCheck::Failed => {
+            TestGenerationStatus::Failed => {
                 self.is_stalled |= self.progress.waited >= DEGRADED_AFTER
                     || self.progress.abandoned.first_paired_at.is_some();
             }
-            GenerationCheck::Passed if self.generation.has_failed() => self.progressed(now),
+            TestGenerationStatus::Passed if self.generation.has_failed() => self.progressed(now),
             // The answer has come after the verdict, which is made anew.
-            GenerationCheck::Passed => self.is_stalled = false,
-            GenerationCheck::Asked | GenerationCheck::Unsupported => {}
+            TestGenerationStatus::Passed => self.is_stalled = false,
+            TestGenerationStatus::Asked | TestGenerationStatus::Unsupported => {}
         }
         self.generation.note(check, now);
     }

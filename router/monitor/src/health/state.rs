@@ -1,6 +1,6 @@
 //! An engine's state, its cause, and what to do about it.
 
-use common_engine::TlsFault;
+use common_engine::TlsFailureKind;
 use common_server::diagnosis::Level;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub enum Cause {
     NoProgress,
     Unreachable,
     NoAnswer,
-    Tls(TlsFault),
+    Tls(TlsFailureKind),
     Worker,
 }
 
@@ -180,32 +180,32 @@ impl Cause {
 }
 
 /// What is seen, and what to do.
-fn explain_tls(fault: TlsFault) -> (&'static str, &'static str) {
+fn explain_tls(fault: TlsFailureKind) -> (&'static str, &'static str) {
     match fault {
-        TlsFault::Required => (
+        TlsFailureKind::Required => (
             "its port speaks TLS, but it is called with plain HTTP",
             "for discovered engines, set epp.pool.scheme to https (in the chart, \
              modelServers.tls.enabled); list any other engine as https://HOST:PORT",
         ),
-        TlsFault::Absent => (
+        TlsFailureKind::Absent => (
             "it is called with HTTPS, but its port does not speak TLS",
             "start the engine with a certificate, or change epp.pool.scheme or the engine's URL to http",
         ),
-        TlsFault::UnknownAuthority => (
+        TlsFailureKind::UnknownAuthority => (
             "its TLS certificate is not from a trusted authority",
             "put the authority's certificate into the file that SSL_CERT_FILE names (in the chart, \
              modelServers.tls.caSecret), or replace the engine's certificate",
         ),
-        TlsFault::WrongName => (
+        TlsFailureKind::WrongName => (
             "its TLS certificate is for another name",
             "set epp.pool.server_name to a name that all engines' certificates have (in the chart, \
              modelServers.tls.serverName), or replace the engine's certificate",
         ),
-        TlsFault::Expired => (
+        TlsFailureKind::Expired => (
             "its TLS certificate has expired, or is not valid yet",
             "renew the engine's certificate, or check the clocks",
         ),
-        TlsFault::Handshake => (
+        TlsFailureKind::Handshake => (
             "the TLS handshake fails",
             "let the engine serve TLS 1.2 or 1.3 without client certificates. Its own certificate needs \
              CA:FALSE and a subjectAltName, even if it is self-signed, and an RSA, P-256, P-384 or Ed25519 key",

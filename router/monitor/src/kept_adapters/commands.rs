@@ -8,8 +8,8 @@ use hashbrown::HashSet;
 use http::{Method, Request};
 use serde_json::Value;
 
-use super::{AdapterRecord, KeptAdapter};
-use crate::{AdministeredEngines, Engine, EngineOutcome, Engines};
+use super::{AdapterCommandRecord, KeptAdapter};
+use crate::{AdminCallTargets, Engine, EngineAdminCallResult, Engines};
 
 const LOAD: &str = "/load_lora_adapter";
 const UNLOAD: &str = "/unload_lora_adapter";
@@ -20,16 +20,16 @@ pub(super) const OPTIONS: [&str; 2] = ["is_3d_lora_weight", "pinned"];
 /// A command that is on its way to the engines.
 pub(crate) enum AdapterCommand {
     /// A record for the base model of each selected engine.
-    Load(Vec<AdapterRecord>),
+    Load(Vec<AdapterCommandRecord>),
     /// The records that were kept before.
-    Unload(Vec<Arc<AdapterRecord>>),
+    Unload(Vec<Arc<AdapterCommandRecord>>),
 }
 
 impl AdapterCommand {
     /// `None` for any other request, and for a load that is not meant for all engines of a model.
     pub(crate) fn begin(
         pool: &Engines,
-        selection: &AdministeredEngines,
+        selection: &AdminCallTargets,
         request: &Request<Bytes>,
     ) -> Option<Self> {
         let route = request.uri().path().trim_start_matches("/v1");
@@ -50,7 +50,7 @@ impl AdapterCommand {
 
         let path = body["lora_path"].as_str()?;
         let options = OPTIONS.into_iter().filter(|option| body[*option] == true);
-        let record = |base_model| AdapterRecord {
+        let record = |base_model| AdapterCommandRecord {
             version: 0,
             name: name.to_owned(),
             base_model,
@@ -65,7 +65,7 @@ impl AdapterCommand {
         self,
         pool: &Engines,
         selected: &[Arc<Engine>],
-        outcomes: &[EngineOutcome],
+        outcomes: &[EngineAdminCallResult],
     ) {
         match self {
             Self::Load(mut records) => {
@@ -76,7 +76,8 @@ impl AdapterCommand {
                 write(pool, records);
             }
             Self::Unload(before) => {
-                let is_denied = |outcome: &EngineOutcome| matches!(outcome.status, Some(401 | 403));
+                let is_denied =
+                    |outcome: &EngineAdminCallResult| matches!(outcome.status, Some(401 | 403));
                 if outcomes.iter().any(is_denied) && !outcomes.iter().any(|outcome| outcome.ok) {
                     write(pool, before.into_iter().map(Arc::unwrap_or_clone));
                 }
@@ -89,9 +90,9 @@ impl AdapterCommand {
 /// because its caller may not wait for every engine. Returns the records that were kept before.
 fn record_unload(
     pool: &Engines,
-    selection: &AdministeredEngines,
+    selection: &AdminCallTargets,
     name: &str,
-) -> Vec<Arc<AdapterRecord>> {
+) -> Vec<Arc<AdapterCommandRecord>> {
     let selected = &selection.engines;
     let others = unselected(pool, selected);
     let is_meant = |kept: &KeptAdapter| {
@@ -120,24 +121,28 @@ fn record_unload(
         }
     }
 
-    let unloaded = |base_model| AdapterRecord {
+    let unloaded = |base_model| AdapterCommandRecord {
         name: name.to_owned(),
         base_model,
-        ..AdapterRecord::default()
+        ..AdapterCommandRecord::default()
     };
     write(pool, models.into_iter().map(unloaded));
     before
 }
 
 /// An engine that already has the adapter answers with 400.
-fn has_loaded(engine: &Engine, outcome: &EngineOutcome, record: &AdapterRecord) -> bool {
+fn has_loaded(
+    engine: &Engine,
+    outcome: &EngineAdminCallResult,
+    record: &AdapterCommandRecord,
+) -> bool {
     if outcome.ok {
         return engine.lists_as_base(&record.base_model);
     }
     outcome.status == Some(400) && record.is_listed_by(engine)
 }
 
-fn write(pool: &Engines, records: impl IntoIterator<Item = AdapterRecord>) {
+fn write(pool: &Engines, records: impl IntoIterator<Item = AdapterCommandRecord>) {
     for record in records {
         pool.shared
             .kept_adapters

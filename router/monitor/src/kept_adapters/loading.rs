@@ -13,7 +13,7 @@ use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
 
 use super::commands::OPTIONS;
-use super::{AdapterRecord, KeptAdapter, WATCH_INTERVAL};
+use super::{AdapterCommandRecord, KeptAdapter, WATCH_INTERVAL};
 use crate::Engine;
 use crate::engines::administer_one;
 
@@ -23,7 +23,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 struct PendingAdapterLoad {
-    record: Arc<AdapterRecord>,
+    record: Arc<AdapterCommandRecord>,
     due_at: Instant,
     backoff: Duration,
     failure: Option<String>,
@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// An unload may come before the engine's task has seen the load.
-    pub(super) fn note_unload(&self, record: &Arc<AdapterRecord>) {
+    pub(super) fn note_unload(&self, record: &Arc<AdapterCommandRecord>) {
         let table = self.shared.kept_adapters.borrow();
         let unloaded = &mut self.process.lock().unloaded_adapters;
         unloaded.retain(|earlier| earlier != record && table.is_current(earlier));
@@ -175,12 +175,12 @@ impl Engine {
         is_missing().then_some(load)
     }
 
-    fn other_path(&self, record: &AdapterRecord) -> Option<String> {
+    fn other_path(&self, record: &AdapterCommandRecord) -> Option<String> {
         let path = self.models()?.find(&record.name)?.root.clone();
         path.filter(|path| Some(path) != record.path.as_ref())
     }
 
-    fn load_request(&self, record: &AdapterRecord) -> Result<Request<Bytes>, String> {
+    fn load_request(&self, record: &AdapterCommandRecord) -> Result<Request<Bytes>, String> {
         let action = Action::LoadAdapter {
             name: record.name.clone(),
             path: record.path.clone().unwrap_or_default(),

@@ -8,7 +8,7 @@ use std::ops::Range;
 use router_cost::Load;
 use serde::Deserialize;
 
-use super::EngineLoad;
+use super::EngineMetricsSample;
 
 /// SGLang's answer at [`RankLoads::PATH`].
 #[derive(Debug, Default, Deserialize)]
@@ -58,7 +58,7 @@ impl RankLoads {
     }
 }
 
-impl EngineLoad {
+impl EngineMetricsSample {
     pub(crate) fn has_all(&self, ranks: Range<u32>) -> bool {
         let known = self.rank_numbers().filter(|rank| ranks.contains(rank));
         known.count() == ranks.len()

@@ -42,14 +42,14 @@ pub struct LocalCacheTotals {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ServedSums {
+pub(crate) struct ServedTotalsAccumulator {
     /// Of [`COUNTERS`] and of both names of the cached tokens.
     sums: [Option<f64>; 6],
     /// SGLang's decode engine counts the hits of its prefill engines.
     is_decode_engine: bool,
 }
 
-impl ServedSums {
+impl ServedTotalsAccumulator {
     /// Reads a series if its metric matters, and returns whether it does. `rest` has its labels and value.
     pub(crate) fn add(&mut self, names: &MetricNames, name: &[u8], rest: &[u8]) -> bool {
         let mut known = COUNTERS.iter().chain(&names.cached_tokens);

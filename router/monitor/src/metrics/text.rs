@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use common_engine::{ConnectorMetrics, EngineKind, MetricNames, is_hybrid_cache_metric};
+use common_engine::{ConnectorsSeenInMetrics, EngineKind, MetricNames, is_hybrid_cache_metric};
 use router_cost::{Counters, Load};
 use tokio::time::Instant;
 
 use super::capacity::Capacity;
 use super::series::{labels, number};
-use super::served::ServedSums;
-use super::{EngineLoad, RANKS_MAX, ScrapeError, without_old_adapter_series};
+use super::served::ServedTotalsAccumulator;
+use super::{EngineMetricsSample, RANKS_MAX, ScrapeError, without_old_adapter_series};
 
 /// Cache usage may be slightly above 1. Anything beyond this is not a fraction.
 const USAGE_MAX: f64 = 1.5;
@@ -29,7 +29,7 @@ const PROCESS_START: &[u8] = b"process_start_time_seconds ";
 
 /// Parses the metrics of an engine that was scraped at `sampled_at`. The first known name tells the
 /// kind of engine.
-pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, ScrapeError> {
+pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineMetricsSample, ScrapeError> {
     let shortened = (text.len() > PARSED_WHOLE_BYTES_MAX).then(|| without_old_adapter_series(text));
     let text = shortened.as_deref().unwrap_or(text);
 
@@ -38,7 +38,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         .filter_map(EngineKindMetrics::new)
         .collect();
     let mut process_start_ms = None;
-    let mut connectors = ConnectorMetrics::default();
+    let mut connectors = ConnectorsSeenInMetrics::default();
     let mut shows_hybrid_cache = false;
 
     // The name and the brace of the last metric that did not matter.
@@ -73,7 +73,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineLoad, Scrap
         .find(|kind| kind.has_load())
         .or_else(|| kinds.iter().find(|kind| kind.has_series))
         .unwrap_or(&kinds[0]);
-    Ok(EngineLoad {
+    Ok(EngineMetricsSample {
         process_start_ms,
         sampled_at,
         connector: connectors.connector(),
@@ -128,7 +128,7 @@ struct EngineKindMetrics {
     deferred: [MetricByRank; 3],
     prefill: PrefillMetrics,
     capacity: Capacity,
-    served: ServedSums,
+    served: ServedTotalsAccumulator,
 }
 
 /// The prompts that an engine has timed, as in [`Counters`].
@@ -202,7 +202,7 @@ impl EngineKindMetrics {
             ],
             prefill: PrefillMetrics::of(kind),
             capacity: Capacity::default(),
-            served: ServedSums::default(),
+            served: ServedTotalsAccumulator::default(),
         })
     }
 
@@ -265,7 +265,7 @@ impl EngineKindMetrics {
         }
     }
 
-    fn sample(&self) -> Result<EngineLoad, ScrapeError> {
+    fn sample(&self) -> Result<EngineMetricsSample, ScrapeError> {
         let load = self.whole_load()?;
         let rank_kv_tokens = (self.all_kv_tokens() / self.rank_count()) as u32;
         let mut ranks = Vec::new();
@@ -282,7 +282,7 @@ impl EngineKindMetrics {
         let has_counter =
             self.tokens.is_present() || self.work.iter().any(MetricByRank::is_present);
         let external_hits = &self.external_hits;
-        Ok(EngineLoad {
+        Ok(EngineMetricsSample {
             ranks,
             gpu_blocks: self.capacity.blocks as u32,
             adapters: self.capacity.adapters.clone(),
@@ -295,7 +295,7 @@ impl EngineKindMetrics {
             counts_tokens: self.names.counts_tokens && has_counter,
             work: self.work.iter().map(MetricByRank::sum).sum(),
             counters: self.counters(),
-            ..EngineLoad::of(load)
+            ..EngineMetricsSample::of(load)
         })
     }
 

@@ -26,7 +26,7 @@ const SETUPS_KEPT: usize = 1_024;
 pub(crate) struct ConnectorProbes {
     /// This picker sends prompts to prefill engines itself.
     pub(super) is_in_use: AtomicBool,
-    by_setup: Mutex<HashMap<EngineSetupHash, ConnectorProbe>>,
+    by_setup: Mutex<HashMap<EngineSetupHash, ConnectorProbeStatus>>,
     /// By picker: the set-ups that it is trying, or that have ended an engine.
     closed_elsewhere: Mutex<HashMap<u64, Vec<EngineSetupHash>>>,
 }
@@ -35,20 +35,20 @@ pub(crate) struct ConnectorProbes {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct EngineSetupHash(u64);
 
-enum ConnectorProbe {
+enum ConnectorProbeStatus {
     Running {
-        process: EngineRun,
+        process: EngineIncarnation,
         began: Instant,
         /// The requests that may have reached the engine.
         requests: u32,
     },
     Passed,
-    EndedEngine(EngineRun),
+    EndedEngine(EngineIncarnation),
 }
 
 /// One run of an engine.
 #[derive(Clone)]
-struct EngineRun {
+struct EngineIncarnation {
     id: EngineId,
     engine: Weak<Engine>,
     run: u64,
@@ -82,9 +82,9 @@ impl Engine {
 
         let probes = &self.shared.connector_probes;
         match probes.by_setup.lock().get(&setup) {
-            Some(ConnectorProbe::Passed) => true,
-            Some(ConnectorProbe::Running { process, .. }) => process.id == self.id,
-            Some(ConnectorProbe::EndedEngine(_)) => false,
+            Some(ConnectorProbeStatus::Passed) => true,
+            Some(ConnectorProbeStatus::Running { process, .. }) => process.id == self.id,
+            Some(ConnectorProbeStatus::EndedEngine(_)) => false,
             None => {
                 let closed = probes.closed_elsewhere.lock();
                 !closed.values().any(|setups| setups.contains(&setup))
@@ -97,8 +97,8 @@ impl Engine {
         let Some(setup) = self.unknown_setup() else {
             return;
         };
-        let new_probe = ConnectorProbe::Running {
-            process: EngineRun {
+        let new_probe = ConnectorProbeStatus::Running {
+            process: EngineIncarnation {
                 id: self.id,
                 engine: Arc::downgrade(self),
                 run: self.process.lock().run,
@@ -108,7 +108,8 @@ impl Engine {
         };
 
         let mut by_setup = self.shared.connector_probes.by_setup.lock();
-        if let ConnectorProbe::Running { requests, .. } = by_setup.entry(setup).or_insert(new_probe)
+        if let ConnectorProbeStatus::Running { requests, .. } =
+            by_setup.entry(setup).or_insert(new_probe)
         {
             *requests += 1;
         }
@@ -122,8 +123,10 @@ impl Engine {
 
         let mut by_setup = self.shared.connector_probes.by_setup.lock();
         match by_setup.get_mut(&setup) {
-            Some(ConnectorProbe::Running { requests: 1, .. }) => drop(by_setup.remove(&setup)),
-            Some(ConnectorProbe::Running { requests, .. }) => *requests -= 1,
+            Some(ConnectorProbeStatus::Running { requests: 1, .. }) => {
+                drop(by_setup.remove(&setup))
+            }
+            Some(ConnectorProbeStatus::Running { requests, .. }) => *requests -= 1,
             _ => {}
         }
     }
@@ -131,7 +134,7 @@ impl Engine {
     pub fn answered_prefill(&self) {
         if let Some(setup) = self.unknown_setup() {
             let mut by_setup = self.shared.connector_probes.by_setup.lock();
-            by_setup.insert(setup, ConnectorProbe::Passed);
+            by_setup.insert(setup, ConnectorProbeStatus::Passed);
         }
     }
 
@@ -139,7 +142,7 @@ impl Engine {
     pub(super) fn ended_by_probe(&self) -> Option<EngineId> {
         let setup = self.unknown_setup()?;
         match self.shared.connector_probes.by_setup.lock().get(&setup)? {
-            ConnectorProbe::EndedEngine(process) => Some(process.id),
+            ConnectorProbeStatus::EndedEngine(process) => Some(process.id),
             _ => None,
         }
     }
@@ -176,19 +179,19 @@ impl ConnectorProbes {
     /// Ends the probes whose engine has ended, or has outlived them.
     pub(super) fn judge(&self) {
         self.by_setup.lock().retain(|_, probe| match probe {
-            ConnectorProbe::Running { process, .. } if process.lives() == Some(false) => {
-                *probe = ConnectorProbe::EndedEngine(process.clone());
+            ConnectorProbeStatus::Running { process, .. } if process.lives() == Some(false) => {
+                *probe = ConnectorProbeStatus::EndedEngine(process.clone());
                 true
             }
-            ConnectorProbe::Running { began, .. } => began.elapsed() < PROBE_TIME,
+            ConnectorProbeStatus::Running { began, .. } => began.elapsed() < PROBE_TIME,
             // If the same process is back, it was only out of reach.
-            ConnectorProbe::EndedEngine(process) => process.lives() != Some(true),
-            ConnectorProbe::Passed => true,
+            ConnectorProbeStatus::EndedEngine(process) => process.lives() != Some(true),
+            ConnectorProbeStatus::Passed => true,
         });
     }
 }
 
-impl EngineRun {
+impl EngineIncarnation {
     /// `None` if the engine has left the pool, and its record is gone.
     fn lives(&self) -> Option<bool> {
         let engine = self.engine.upgrade()?;
@@ -212,7 +215,7 @@ impl Engines {
         let by_setup = self.shared.connector_probes.by_setup.lock();
         let mut setups: Vec<_> = by_setup
             .iter()
-            .filter(|(_, probe)| !matches!(probe, ConnectorProbe::Passed))
+            .filter(|(_, probe)| !matches!(probe, ConnectorProbeStatus::Passed))
             .map(|(setup, _)| setup.0)
             .collect();
         setups.sort_unstable();

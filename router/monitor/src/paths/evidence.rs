@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::Outcome;
 use crate::health::FAILING_PROBES;
-use crate::probes::HalfOpenProbe;
+use crate::probes::HalfOpenProbeSchedule;
 
 /// The weight of the failures in a row at which a part is avoided. See [`weight_of`].
 const AVOIDED_AT: u32 = 6;
@@ -57,7 +57,7 @@ pub enum PathFault {
 
 /// What a failure can be charged to. `E` names an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum BlamedPart<E> {
+pub(crate) enum BlamedPathPart<E> {
     Pair { kind: TransferKind, from: E, to: E },
     Sender(TransferKind, E),
     Receiver(TransferKind, E),
@@ -66,9 +66,9 @@ pub(crate) enum BlamedPart<E> {
 
 pub(crate) struct PathEvidence<E> {
     /// The parts that have failed since their last success.
-    records: HashMap<BlamedPart<E>, PartFailureRecord<E>>,
+    records: HashMap<BlamedPathPart<E>, PartFailureRecord<E>>,
     /// The partner in the last success of each sender and receiver.
-    worked_with: HashMap<BlamedPart<E>, E>,
+    worked_with: HashMap<BlamedPathPart<E>, E>,
 }
 
 struct PartFailureRecord<E> {
@@ -79,26 +79,26 @@ struct PartFailureRecord<E> {
     /// The partners with which a sender or a receiver has failed.
     partners: Vec<E>,
     /// Set while the part is avoided.
-    next_probe: Option<HalfOpenProbe>,
+    next_probe: Option<HalfOpenProbeSchedule>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartVerdict<E> {
-    pub(crate) part: BlamedPart<E>,
+    pub(crate) part: BlamedPathPart<E>,
     pub(crate) fault: PathFault,
     pub(crate) is_avoided: bool,
 }
 
 impl<E: Copy + Eq + Hash> PathEvidence<E> {
     /// Whether a request may take the path: none of its parts is avoided, or their probes are due.
-    pub(crate) fn is_usable(&self, path: &BlamedPart<E>, now: Instant) -> bool {
+    pub(crate) fn is_usable(&self, path: &BlamedPathPart<E>, now: Instant) -> bool {
         path.with_ends()
             .filter_map(|part| self.records.get(&part)?.next_probe)
             .all(|probe| probe.is_due(now))
     }
 
     /// A request takes the path. It is the probe of the parts that are avoided.
-    pub(crate) fn taken(&mut self, path: &BlamedPart<E>, now: Instant) {
+    pub(crate) fn taken(&mut self, path: &BlamedPathPart<E>, now: Instant) {
         for part in path.with_ends() {
             let record = self.records.get_mut(&part);
             if let Some(probe) = record.and_then(|record| record.next_probe.as_mut()) {
@@ -107,7 +107,7 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
         }
     }
 
-    pub(crate) fn worked(&mut self, path: &BlamedPart<E>) {
+    pub(crate) fn worked(&mut self, path: &BlamedPathPart<E>) {
         self.records.remove(path);
         for (end, partner) in path.ends() {
             self.records.remove(&end);
@@ -118,7 +118,7 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
     /// `outcome` says how the request has fared on other paths. Returns the engine that is to blame.
     pub(crate) fn failed(
         &mut self,
-        path: &BlamedPart<E>,
+        path: &BlamedPathPart<E>,
         fault: PathFault,
         outcome: Outcome,
         now: Instant,
@@ -161,7 +161,10 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
         let mut verdicts = Vec::new();
         for (part, record) in &self.records {
             let is_avoided = record.next_probe.is_some();
-            let is_path = matches!(part, BlamedPart::Pair { .. } | BlamedPart::PeerModel { .. });
+            let is_path = matches!(
+                part,
+                BlamedPathPart::Pair { .. } | BlamedPathPart::PeerModel { .. }
+            );
             let keeps_failing = is_path && record.failures >= REPORTED_AFTER;
 
             if (is_avoided || keeps_failing) && self.blamed_end(part).is_none() {
@@ -194,7 +197,7 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
             .retain(|end, partner| !end.engines().chain([*partner]).any(&has_ended));
     }
 
-    fn blamed_end(&self, path: &BlamedPart<E>) -> Option<BlamedPart<E>> {
+    fn blamed_end(&self, path: &BlamedPathPart<E>) -> Option<BlamedPathPart<E>> {
         let is_avoided = |record: &PartFailureRecord<E>| record.next_probe.is_some();
         path.ends()
             .map(|(end, _)| end)
@@ -203,7 +206,7 @@ impl<E: Copy + Eq + Hash> PathEvidence<E> {
 
     fn charge(
         &mut self,
-        part: &BlamedPart<E>,
+        part: &BlamedPathPart<E>,
         fault: PathFault,
         weight: u32,
         now: Instant,
@@ -250,7 +253,7 @@ fn weight_of(outcome: Outcome) -> u32 {
 impl<E: PartialEq> PartFailureRecord<E> {
     fn avoid(&mut self, backoff: Backoff, now: Instant) {
         self.next_probe
-            .get_or_insert_with(|| HalfOpenProbe::first(backoff, now));
+            .get_or_insert_with(|| HalfOpenProbeSchedule::first(backoff, now));
     }
 
     fn fails_with_every_partner(&self, last_good_partner: Option<E>) -> bool {
@@ -261,7 +264,7 @@ impl<E: PartialEq> PartFailureRecord<E> {
     }
 }
 
-impl<E: Copy> BlamedPart<E> {
+impl<E: Copy> BlamedPathPart<E> {
     /// The sender and the receiver of a pair, each with its partner.
     fn ends(&self) -> impl Iterator<Item = (Self, E)> + use<E> {
         let ends = match *self {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use common_engine::{EngineKind, KvConnector};
 use common_server::diagnosis::{Diagnosis, Level};
 
-use super::evidence::{BlamedPart, PartVerdict};
+use super::evidence::{BlamedPathPart, PartVerdict};
 use super::{PathFault, TransferKind};
 use crate::{Engine, EngineId, Engines, PoolSnapshot};
 
@@ -50,19 +50,19 @@ fn of_verdict(
     let name_of = |engine| Some(snapshot.get(engine)?.endpoint.name.as_str());
 
     let (kind, engine, way) = match verdict.part {
-        BlamedPart::Pair { kind, from, to } => {
+        BlamedPathPart::Pair { kind, from, to } => {
             let way = format!("from {} to {}", name_of(from)?, name_of(to)?);
             (kind, from, way)
         }
-        BlamedPart::Sender(kind, from) => {
+        BlamedPathPart::Sender(kind, from) => {
             let way = format!("from {} to several engines", name_of(from)?);
             (kind, from, way)
         }
-        BlamedPart::Receiver(kind, to) => {
+        BlamedPathPart::Receiver(kind, to) => {
             let way = format!("from several engines to {}", name_of(to)?);
             (kind, to, way)
         }
-        BlamedPart::PeerModel {
+        BlamedPathPart::PeerModel {
             ref peer,
             ref model,
         } => return Some((model.clone(), of_peer(verdict, peer, model))),

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{Path, PathFault};
 use crate::health::{ABANDONED_AFTER, DEGRADED_AFTER, MULTIMODAL_TIME};
-use crate::{Attempt, Engine, Outcome, PromptSize};
+use crate::{Attempt, Engine, Outcome, PromptProfile};
 
 // These times run beyond what the prefill engine's longest prompt may take.
 /// Clients that leave count against the pair once an engine has shown no work for this long.
@@ -25,23 +25,24 @@ const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
 const QUEUED_FOR: Duration = Duration::from_secs(100);
 
 /// Dropping it without an outcome means that the client has left.
-pub struct PairWait {
+pub struct PendingPrefillDecodeAttempts {
     /// The prefill engine's attempt, and the decode engine's. `None` after the end.
     attempts: Option<[Attempt; 2]>,
     began: Instant,
-    prompt: PairedPrompt,
+    prompt: PrefillPromptCountGuard,
 }
 
 /// Counts a prompt among those at its prefill engine, behind which the others may be queued.
-struct PairedPrompt {
+struct PrefillPromptCountGuard {
     engine: Arc<Engine>,
-    size: PromptSize,
+    size: PromptProfile,
 }
 
-impl PairWait {
+impl PendingPrefillDecodeAttempts {
     #[must_use]
     pub fn new(prefill: Attempt, decode: Attempt) -> Self {
-        let prompt = PairedPrompt::new(prefill.engine(), prefill.prompt.unwrap_or_default());
+        let prompt =
+            PrefillPromptCountGuard::new(prefill.engine(), prefill.prompt.unwrap_or_default());
         let mut attempts = [prefill, decode];
 
         // An engine with a verdict is the suspect from the start.
@@ -145,7 +146,7 @@ fn set_timing(attempt: &mut Attempt, is_suspect: bool) {
     }
 }
 
-impl Drop for PairWait {
+impl Drop for PendingPrefillDecodeAttempts {
     fn drop(&mut self) {
         if let Some([prefill, decode]) = &self.attempts {
             let is_explained =
@@ -161,8 +162,8 @@ impl Drop for PairWait {
     }
 }
 
-impl PairedPrompt {
-    fn new(engine: &Arc<Engine>, size: PromptSize) -> Self {
+impl PrefillPromptCountGuard {
+    fn new(engine: &Arc<Engine>, size: PromptProfile) -> Self {
         engine.observe(|health, _| *health.paired_prompts.entry(size.tokens).or_default() += 1);
         Self {
             engine: Arc::clone(engine),
@@ -188,7 +189,7 @@ impl PairedPrompt {
     }
 }
 
-impl Drop for PairedPrompt {
+impl Drop for PrefillPromptCountGuard {
     fn drop(&mut self) {
         self.engine.observe(|health, _| {
             let prompts = &mut health.paired_prompts;

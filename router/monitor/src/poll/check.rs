@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineIdentity, EngineKind, ModelList, TlsFault};
+use common_engine::{EngineClient, EngineKind, EngineReportedConfig, ModelList, TlsFailureKind};
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -139,7 +139,7 @@ impl Engine {
             None => {
                 let has_closed_port = self.process.lock().was_refused;
                 // A worker's server for health checks need not have the API's certificate.
-                let lacks_tls = self.tls_fault() == Some(TlsFault::Absent);
+                let lacks_tls = self.tls_fault() == Some(TlsFailureKind::Absent);
                 (has_closed_port || lacks_tls)
                     && self.endpoint.is_worker_pod()
                     && self.models().is_none()
@@ -291,9 +291,9 @@ impl Engine {
         process.identified_at = is_current.then(Instant::now);
         process.has_told_identity |= answer.is_some();
 
-        let unknown = || EngineIdentity {
+        let unknown = || EngineReportedConfig {
             kind: kind.unwrap_or_default(),
-            ..EngineIdentity::default()
+            ..EngineReportedConfig::default()
         };
         let identity = answer
             .or_else(|| process.identity.clone())

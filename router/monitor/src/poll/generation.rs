@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::Engine;
-use crate::health::GenerationCheck;
+use crate::health::TestGenerationStatus;
 
 /// SGLang gives its verdict after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ impl Engine {
                 continue;
             };
 
-            self.note_generation(GenerationCheck::Asked);
+            self.note_generation(TestGenerationStatus::Asked);
             let _ = tokio::spawn(Arc::clone(self).ask_until_answered(path)).await;
         }
     }
@@ -47,15 +47,15 @@ impl Engine {
         };
 
         let check = match answer.status.as_u16() {
-            200 => GenerationCheck::Passed,
-            500.. => GenerationCheck::Failed,
-            _ => GenerationCheck::Unsupported,
+            200 => TestGenerationStatus::Passed,
+            500.. => TestGenerationStatus::Failed,
+            _ => TestGenerationStatus::Unsupported,
         };
         self.note_generation(check);
-        check != GenerationCheck::Failed
+        check != TestGenerationStatus::Failed
     }
 
-    fn note_generation(&self, check: GenerationCheck) {
+    fn note_generation(&self, check: TestGenerationStatus) {
         self.observe(|health, now| health.generation_checked(check, now));
     }
 }

@@ -17,7 +17,7 @@ use crate::Engine;
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct P2pPorts {
+pub(crate) struct P2pPortReachability {
     is_refused: Mutex<BTreeMap<u16, bool>>,
     added: Notify,
 }

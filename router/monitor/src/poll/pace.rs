@@ -11,7 +11,7 @@ use std::time::Duration;
 use router_cost::{InFlightLoad, Load, Policy};
 use tokio::time::{Instant, sleep};
 
-use crate::{Engine, EngineId, EngineLoad, Engines};
+use crate::{Engine, EngineId, EngineMetricsSample, Engines};
 
 const STEADY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,7 @@ const UNSAMPLED_REQUESTS_MAX: u32 = 2;
 const KV_USAGE_MARGIN: f64 = 0.1;
 
 /// The requests of all pickers.
-pub trait KnownRequests: Send + Sync {
+pub trait InFlightLoadSource: Send + Sync {
     fn at_engine(&self, engine: EngineId, sampled_at: Instant) -> InFlightLoad;
 
     /// The uncached tokens of the longest prompt that another picker awaits from the engine.
@@ -35,13 +35,13 @@ pub trait KnownRequests: Send + Sync {
 }
 
 pub(crate) struct ScrapePace {
-    pub(crate) requests: Arc<dyn KnownRequests>,
+    pub(crate) requests: Arc<dyn InFlightLoadSource>,
     kv_usage_max: f64,
     unsampled_max: u32,
 }
 
 impl ScrapePace {
-    pub(super) fn new(requests: Arc<dyn KnownRequests>, policy: &Policy) -> Self {
+    pub(super) fn new(requests: Arc<dyn InFlightLoadSource>, policy: &Policy) -> Self {
         Self {
             requests,
             kv_usage_max: policy.saturated_kv_usage - KV_USAGE_MARGIN,
@@ -53,7 +53,7 @@ impl ScrapePace {
 impl Engines {
     /// Lets steady engines be scraped less often, and has other pickers' prompts excuse an engine's silence.
     /// Only the first call counts.
-    pub fn pace_scrapes(&self, requests: Arc<dyn KnownRequests>, policy: &Policy) {
+    pub fn pace_scrapes(&self, requests: Arc<dyn InFlightLoadSource>, policy: &Policy) {
         self.shared
             .pace
             .get_or_init(|| ScrapePace::new(requests, policy));
@@ -121,7 +121,7 @@ impl Engine {
     }
 
     /// The last sample of an engine in a large pool, if every rank is far from saturation.
-    fn sample_with_room(&self) -> Option<(&ScrapePace, Arc<EngineLoad>)> {
+    fn sample_with_room(&self) -> Option<(&ScrapePace, Arc<EngineMetricsSample>)> {
         if !self.shared.is_large.load(Relaxed) || self.peer().is_some() {
             return None;
         }

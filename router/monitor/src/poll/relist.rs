@@ -25,13 +25,13 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Passes the wish for a listing from requests to the monitor's task.
 #[derive(Default)]
 pub(crate) struct RelistQueue {
-    next: Mutex<Option<NextListing>>,
+    next: Mutex<Option<PendingModelListing>>,
     wanted: Notify,
 }
 
 /// A listing that has not begun yet. All requests that arrive until then share it.
 #[derive(Default)]
-struct NextListing {
+struct PendingModelListing {
     /// The first key that one of these requests has brought.
     client_key: Option<HeaderValue>,
     ended: CancellationToken,
@@ -50,7 +50,7 @@ impl RelistQueue {
         listing.ended.clone()
     }
 
-    async fn take_next(&self) -> NextListing {
+    async fn take_next(&self) -> PendingModelListing {
         loop {
             if let Some(listing) = self.next.lock().take() {
                 return listing;

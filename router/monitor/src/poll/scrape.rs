@@ -12,7 +12,7 @@ use router_cost::Load;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::{self, RankLoads, ScrapeError};
-use crate::{Engine, EngineLoad, MonitorSettings, ScrapeFault};
+use crate::{Engine, EngineMetricsSample, MonitorSettings, ScrapeFault};
 
 /// Unreadable metrics are logged after this many failures in a row.
 const LOGGED_AFTER: u32 = 3;
@@ -134,7 +134,7 @@ impl<'e> Scraper<'e> {
     }
 
     /// The load of the ranks behind the engine's address.
-    async fn fetch_sample(&self) -> Result<EngineLoad, ScrapeError> {
+    async fn fetch_sample(&self) -> Result<EngineMetricsSample, ScrapeError> {
         let began = Instant::now();
         let from_metrics = self.fetch_metrics().await;
 
@@ -156,12 +156,12 @@ impl<'e> Scraper<'e> {
     async fn sample_of_ranks(
         &self,
         ranks: Range<u32>,
-        from_metrics: Result<EngineLoad, ScrapeError>,
+        from_metrics: Result<EngineMetricsSample, ScrapeError>,
         began: Instant,
-    ) -> Result<EngineLoad, ScrapeError> {
-        let without_metrics = EngineLoad {
+    ) -> Result<EngineMetricsSample, ScrapeError> {
+        let without_metrics = EngineMetricsSample {
             sampled_at: began,
-            ..EngineLoad::of(Load::default())
+            ..EngineMetricsSample::of(Load::default())
         };
         let sample = match &from_metrics {
             Ok(sample) => sample,
@@ -186,7 +186,7 @@ impl<'e> Scraper<'e> {
         serde_json::from_slice(&answer.ok()?.body).ok()
     }
 
-    async fn fetch_metrics(&self) -> Result<EngineLoad, ScrapeError> {
+    async fn fetch_metrics(&self) -> Result<EngineMetricsSample, ScrapeError> {
         let engine = self.engine;
         let failures = engine.scrape_failures.load(Relaxed) as usize;
         let guess = GUESSED_KINDS[failures % GUESSED_KINDS.len()];
@@ -203,7 +203,7 @@ impl<'e> Scraper<'e> {
         metrics::read(&answer.body, sent_at)
     }
 
-    fn succeeded(&mut self, sample: EngineLoad) {
+    fn succeeded(&mut self, sample: EngineMetricsSample) {
         let engine = self.engine;
         engine.shared.scrapes.fetch_add(1, Relaxed);
 
@@ -278,9 +278,9 @@ mod tests {
 
     use super::*;
     use crate::poll::ScrapePace;
-    use crate::{EngineId, KnownRequests};
+    use crate::{EngineId, InFlightLoadSource};
 
-    impl KnownRequests for Mutex<InFlightLoad> {
+    impl InFlightLoadSource for Mutex<InFlightLoad> {
         fn at_engine(&self, _: EngineId, _: Instant) -> InFlightLoad {
             *self.lock()
         }
@@ -296,7 +296,7 @@ mod tests {
 
         let mut scraper = Scraper::new(&engine);
         let delays_ms = [0, 0, 0, 1, 0, 0, 0].map(|running| {
-            scraper.succeeded(EngineLoad::of(Load {
+            scraper.succeeded(EngineMetricsSample::of(Load {
                 running,
                 ..Load::default()
             }));
@@ -322,7 +322,7 @@ mod tests {
         scraper.timeouts_in_row = SLOW_AFTER_TIMEOUTS;
         assert_eq!(seconds(&scraper), [0, 10]);
 
-        engine.sampled(EngineLoad::of(Load::default()));
+        engine.sampled(EngineMetricsSample::of(Load::default()));
         assert_eq!(seconds(&scraper), [10, 1]);
     }
 

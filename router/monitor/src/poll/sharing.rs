@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::scrape::PAUSE_PER_SCRAPE_TIME;
 use crate::metrics::RANKS_MAX;
-use crate::{Engine, EngineKeys, EngineLoad};
+use crate::{Engine, EngineMetricsSample, EnginesByHashKey};
 
 /// Samples are late after this many intervals, and up to half of one more by the picker's rank.
 const LATE_AFTER_INTERVALS: f64 = 3.0;
@@ -39,7 +39,7 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// One picker's end of the exchange.
 pub struct SampleExchange {
-    keys: EngineKeys,
+    keys: EnginesByHashKey,
     picker: u64,
 }
 
@@ -50,14 +50,14 @@ struct SharedSample {
     age_us: u64,
     /// [`ScrapeSharingState::checked`] of the reader.
     checked: Option<u64>,
-    sample: EngineLoad,
+    sample: EngineMetricsSample,
 }
 
 /// Who reads one engine.
 #[derive(Debug, Default)]
 pub(crate) struct ScrapeSharingState {
     /// This picker's last sample, until it is sent.
-    pub(crate) unsent: Option<Arc<EngineLoad>>,
+    pub(crate) unsent: Option<Arc<EngineMetricsSample>>,
     /// Until then another picker reads the engine.
     covered_until: Option<Instant>,
     /// A hash of the models, the weights and the health that this picker's last check found.
@@ -79,7 +79,7 @@ impl SampleExchange {
 
     /// `picker` differs between all pickers.
     #[must_use]
-    pub fn new(keys: EngineKeys, picker: u64) -> Self {
+    pub fn new(keys: EnginesByHashKey, picker: u64) -> Self {
         Self { keys, picker }
     }
 
@@ -136,7 +136,7 @@ impl SampleExchange {
 
 impl Engine {
     /// Takes a sample that this picker has read.
-    pub fn sampled(&self, sample: EngineLoad) {
+    pub fn sampled(&self, sample: EngineMetricsSample) {
         self.process.lock().alternation.scraped(&sample);
         self.take_sample(sample, true);
         self.sharing.lock().unsent = self.last_load();
@@ -158,7 +158,7 @@ impl Engine {
         }
 
         // Only the engine itself is believed that it sleeps, wakes or has restarted.
-        let life_cycle = |sample: &EngineLoad| (sample.sleeps, sample.process_start_ms);
+        let life_cycle = |sample: &EngineMetricsSample| (sample.sleeps, sample.process_start_ms);
         let known = self
             .last_load()
             .map_or((false, None), |last| life_cycle(&last));

@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Duration;
 
-use common_engine::{TlsFailure, TlsFault};
+use common_engine::{TlsFailure, TlsFailureKind};
 use http::StatusCode;
 use tokio::time::timeout;
 
@@ -50,7 +50,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn tls_fault(&self) -> Option<TlsFault> {
+    pub(super) fn tls_fault(&self) -> Option<TlsFailureKind> {
         self.observe(|health, _| Some(health.tls_failure.as_ref()?.fault))
     }
 }

@@ -39,14 +39,14 @@ const WAKE_SPREAD: Duration = Duration::from_secs(30);
 
 /// The engines that could serve a request, as far as sleep matters. A paused engine counts as asleep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct SleepCounts {
+pub struct AsleepAwakeEngineCounts {
     pub asleep: usize,
     pub awake: usize,
 }
 
 /// Rounds are numbered from 1.
 #[derive(Default)]
-pub(crate) struct WakeRounds {
+pub(crate) struct WakePollRoundCounters {
     begun: u64,
     ended: u64,
     /// The latest round that a request has asked for.
@@ -58,7 +58,7 @@ pub(crate) struct WakeRounds {
     gap_until: Option<Instant>,
 }
 
-impl WakeRounds {
+impl WakePollRoundCounters {
     fn is_wanted(&self) -> bool {
         self.requested > self.begun || self.follows_wake()
     }
@@ -79,7 +79,7 @@ impl WakeRounds {
 impl Engines {
     /// For a request with sleeping engines. Completes when those that have woken are known, and after
     /// `limit` at the latest. A request does not wait while most of its engines are awake.
-    pub async fn find_woken(&self, counts: SleepCounts, limit: Duration) {
+    pub async fn find_woken(&self, counts: AsleepAwakeEngineCounts, limit: Duration) {
         let now = Instant::now();
         let mut round = None;
         self.shared.wake_rounds.send_if_modified(|rounds| {
@@ -116,7 +116,8 @@ impl Engines {
     /// waits for the round after the latest wake-up.
     async fn round_ended(&self, round: u64) {
         let mut rounds = self.shared.wake_rounds.subscribe();
-        let has_ended = |rounds: &WakeRounds| rounds.ended >= round.max(rounds.after_wake);
+        let has_ended =
+            |rounds: &WakePollRoundCounters| rounds.ended >= round.max(rounds.after_wake);
         // The sender lives as long as `self`.
         let _ = rounds.wait_for(has_ended).await;
     }
@@ -126,10 +127,10 @@ impl Engines {
         let sender = &self.shared.wake_rounds;
         let mut rounds = sender.subscribe();
         loop {
-            let _ = rounds.wait_for(WakeRounds::is_wanted).await;
+            let _ = rounds.wait_for(WakePollRoundCounters::is_wanted).await;
             let gap_until = rounds.borrow().gap_until;
             if let Some(gap_until) = gap_until {
-                let woken = rounds.wait_for(WakeRounds::follows_wake);
+                let woken = rounds.wait_for(WakePollRoundCounters::follows_wake);
                 let _ = timeout_at(gap_until, woken).await;
             }
 
@@ -195,13 +196,13 @@ impl Engine {
 /// Brings the next poll of one of an engine's tasks forward. The task polls itself, because the answers
 /// to concurrent polls could arrive in the wrong order.
 #[derive(Default)]
-pub(crate) struct EarlyPoll {
+pub(crate) struct EarlyPollTrigger {
     /// Cancelled when the next poll has ended.
     next: Mutex<Option<CancellationToken>>,
     wanted: Notify,
 }
 
-impl EarlyPoll {
+impl EarlyPollTrigger {
     /// Completes when a poll that has begun after this call has ended.
     async fn request(&self) {
         let ended = self.next.lock().get_or_insert_default().clone();

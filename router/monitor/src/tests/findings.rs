@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use common_engine::{EngineIdentity, EngineKind, ModelList, RankHeaderRoute, TransferRole};
+use common_engine::{
+    EngineKind, EngineReportedConfig, ModelList, RankHeaderApiGroup, TransferRole,
+};
 use router_cost::Load;
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 
-use crate::{EngineLoad, Engines, MonitorSettings};
+use crate::{EngineMetricsSample, Engines, MonitorSettings};
 
 const ROLE: &str = "llm-d.ai/role";
 
 /// The engines `e1`, `e2` and so on, which all have these labels and this identity.
-fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineIdentity) -> Engines {
+fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineReportedConfig) -> Engines {
     let endpoint = |host: u8| {
         let mut endpoint = PoolEndpoint::new(format!("e{host}"), ([10, 0, 0, host], 80).into());
         for (name, value) in labels {
@@ -29,7 +31,7 @@ fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineIdentity) -> Engine
     identified(view, identity)
 }
 
-fn identified(view: PoolView, identity: &EngineIdentity) -> Engines {
+fn identified(view: PoolView, identity: &EngineReportedConfig) -> Engines {
     let (_, views) = watch::channel(Arc::new(view));
     let engines = Engines::new(MonitorSettings::default(), views).unwrap();
     for engine in engines.current().all() {
@@ -38,12 +40,12 @@ fn identified(view: PoolView, identity: &EngineIdentity) -> Engines {
     engines
 }
 
-fn sglang(role: TransferRole) -> EngineIdentity {
-    EngineIdentity {
+fn sglang(role: TransferRole) -> EngineReportedConfig {
+    EngineReportedConfig {
         kind: EngineKind::Sglang,
         role: Some(role),
         bootstrap_port: Some(9001),
-        ..EngineIdentity::default()
+        ..EngineReportedConfig::default()
     }
 }
 
@@ -66,7 +68,10 @@ fn role_label_that_differs_from_the_reported_role_is_a_finding() {
                 "{label:?} {reported:?}"
             );
         }
-        assert_eq!(pool(1, &labels, &EngineIdentity::default()).findings(), []);
+        assert_eq!(
+            pool(1, &labels, &EngineReportedConfig::default()).findings(),
+            []
+        );
     }
 }
 
@@ -85,7 +90,7 @@ fn an_engine_with_the_label_decode_computes_prompts_unless_there_is_a_prefill_en
             prefill_endpoints,
             ..PoolView::default()
         };
-        let engines = identified(view, &EngineIdentity::default());
+        let engines = identified(view, &EngineReportedConfig::default());
         engines.publish();
         assert_eq!(
             engines.descriptions().borrow()[0].only_decodes,
@@ -118,16 +123,16 @@ fn a_bootstrap_port_that_differs_is_a_finding() {
 
 #[test]
 fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() {
-    let vllm = |version: &str| EngineIdentity {
+    let vllm = |version: &str| EngineReportedConfig {
         kind: EngineKind::Vllm,
         version: Some(version.to_owned()),
-        ..EngineIdentity::default()
+        ..EngineReportedConfig::default()
     };
     let engines = pool(1, &[], &vllm("0.32.0"));
     let engine = Arc::clone(&engines.current().engines[0]);
     assert_eq!(engines.findings(), []);
 
-    engine.sent_without_rank(RankHeaderRoute::Responses);
+    engine.sent_without_rank(RankHeaderApiGroup::Responses);
     assert!(engines.findings()[0].advice.contains("0.33.0"));
     engine.identified(vllm("0.33.0"));
     assert_eq!(engines.findings(), []);
@@ -135,10 +140,10 @@ fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() 
 
 #[test]
 fn several_engines_behind_one_address_are_a_finding_not_endless_restarts() {
-    let engines = pool(1, &[], &EngineIdentity::default());
+    let engines = pool(1, &[], &EngineReportedConfig::default());
     let engine = Arc::clone(&engines.current().engines[0]);
     for start_ms in [2, 1].repeat(20) {
-        let mut sample = EngineLoad::of(Load::default());
+        let mut sample = EngineMetricsSample::of(Load::default());
         sample.process_start_ms = Some(start_ms);
         engine.sampled(sample);
     }
@@ -160,7 +165,7 @@ fn a_decode_engine_whose_weights_no_prefill_engine_has_is_a_finding() {
         prefill_endpoints: vec![endpoint(2)],
         ..PoolView::default()
     };
-    let engines = identified(view, &EngineIdentity::default());
+    let engines = identified(view, &EngineReportedConfig::default());
     let snapshot = engines.current();
 
     for (reports, expected) in [

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::health::{GenerationCheck, Health, PoolRequestOutcomes, ReportedActivity};
-use crate::{Cause, HealthTier, Outcome, PromptSize};
+use crate::health::{Health, PoolHealthBaseline, ReportedActivity, TestGenerationStatus};
+use crate::{Cause, HealthTier, Outcome, PromptProfile};
 
 struct Watched {
     health: Health,
-    evidence: PoolRequestOutcomes,
+    evidence: PoolHealthBaseline,
     now: Instant,
 }
 
@@ -23,7 +23,7 @@ impl Watched {
             waiting: 0,
             counts_tokens: true,
         });
-        let evidence = PoolRequestOutcomes::default();
+        let evidence = PoolHealthBaseline::default();
         let mut watched = Self {
             health,
             evidence,
@@ -47,8 +47,8 @@ impl Watched {
     }
 }
 
-fn prompt(tokens: u32, is_streamed: bool) -> PromptSize {
-    PromptSize {
+fn prompt(tokens: u32, is_streamed: bool) -> PromptProfile {
+    PromptProfile {
         tokens,
         is_streamed,
         is_multimodal: false,
@@ -217,7 +217,7 @@ fn single_request_times_out_at_a_stalled_engine() {
 
 #[test]
 fn multimodal_requests_get_a_longer_stall_timeout_while_nothing_runs() {
-    let video = PromptSize {
+    let video = PromptProfile {
         is_multimodal: true,
         ..prompt(20, true)
     };
@@ -257,7 +257,7 @@ fn an_engine_that_can_generate_is_stalled_only_after_a_minute() {
             checks += 1;
             engine
                 .health
-                .generation_checked(GenerationCheck::Passed, engine.now);
+                .generation_checked(TestGenerationStatus::Passed, engine.now);
             // The check's token shows in the metrics.
             engine.health.sampled(true, true, engine.now);
         }
@@ -275,13 +275,13 @@ fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
     // SGLang then answers at /ready as if it were paused.
     engine
         .health
-        .generation_checked(GenerationCheck::Failed, engine.now);
+        .generation_checked(TestGenerationStatus::Failed, engine.now);
     engine.health.is_paused = true;
     assert_eq!(engine.after(0).0, Some(Cause::NoProgress));
 
     engine
         .health
-        .generation_checked(GenerationCheck::Passed, engine.now);
+        .generation_checked(TestGenerationStatus::Passed, engine.now);
     engine.health.is_paused = false;
     assert_eq!(engine.after(0).0, None);
 }

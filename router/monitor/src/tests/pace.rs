@@ -7,17 +7,17 @@ use router_cost::{InFlightLoad, Load, Policy};
 use tokio::time::Instant;
 
 use super::polls::unasked;
-use crate::{EngineId, EngineLoad, KnownRequests};
+use crate::{EngineId, EngineMetricsSample, InFlightLoadSource};
 
 struct Situation {
     engines: u8,
     steady_samples: u32,
-    sample: EngineLoad,
+    sample: EngineMetricsSample,
     known: InFlightLoad,
     policy: Policy,
 }
 
-impl KnownRequests for InFlightLoad {
+impl InFlightLoadSource for InFlightLoad {
     fn at_engine(&self, _: EngineId, _: Instant) -> InFlightLoad {
         *self
     }
@@ -28,7 +28,7 @@ fn delays_ms(change: impl FnOnce(&mut Situation)) -> [u128; 2] {
     let mut situation = Situation {
         engines: 65,
         steady_samples: 3,
-        sample: EngineLoad::of(Load {
+        sample: EngineMetricsSample::of(Load {
             running: 10,
             kv_usage: 0.5,
             kv_tokens: 100_000,

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::{
-    Engine, EngineLoad, EngineState, Engines, ExpectedTransfer, MonitorSettings, Outcome, PairWait,
-    Path, PathFault, PromptSize, TransferKind,
+    Engine, EngineMetricsSample, EngineState, Engines, ExpectedTransfer, MonitorSettings, Outcome,
+    Path, PathFault, PendingPrefillDecodeAttempts, PromptProfile, TransferKind,
 };
 
 /// The prefill engines `p` and `q`, and the decode engines `a` and `b`.
@@ -39,8 +39,8 @@ fn pool(kind: EngineKind) -> (Engines, [Arc<Engine>; 4]) {
     (engines, all.try_into().unwrap())
 }
 
-fn idle() -> EngineLoad {
-    EngineLoad::of(Load::default())
+fn idle() -> EngineMetricsSample {
+    EngineMetricsSample::of(Load::default())
 }
 
 fn seen(engines: &Engines) -> String {
@@ -51,9 +51,9 @@ fn seen(engines: &Engines) -> String {
         .collect()
 }
 
-fn wait_at(prefill: &Arc<Engine>, decode: &Arc<Engine>) -> PairWait {
-    let prompt = Some(PromptSize::default());
-    PairWait::new(prefill.attempt(prompt), decode.attempt(prompt))
+fn wait_at(prefill: &Arc<Engine>, decode: &Arc<Engine>) -> PendingPrefillDecodeAttempts {
+    let prompt = Some(PromptProfile::default());
+    PendingPrefillDecodeAttempts::new(prefill.attempt(prompt), decode.attempt(prompt))
 }
 
 async fn seconds(count: u64) {
@@ -138,11 +138,11 @@ async fn pair_wait_is_eventually_stuck_despite_progress_for_other_pickers() {
 #[tokio::test(start_paused = true)]
 async fn short_prompt_is_not_stuck_while_a_long_one_occupies_its_prefill_engine() {
     let (_engines, [p, _, a, b]) = pool(EngineKind::Sglang);
-    let long = Some(PromptSize {
+    let long = Some(PromptProfile {
         tokens: 2000,
-        ..PromptSize::default()
+        ..PromptProfile::default()
     });
-    let long = PairWait::new(p.attempt(long), b.attempt(long));
+    let long = PendingPrefillDecodeAttempts::new(p.attempt(long), b.attempt(long));
     let short = wait_at(&p, &a);
 
     seconds(80).await;
@@ -191,7 +191,7 @@ async fn kv_transfer_success_is_judged_by_cached_tokens_or_else_by_metrics() {
         (Prefill, 200, Some(0), None, true),
     ] {
         let (_engines, [from, _, to, _]) = pool(EngineKind::Vllm);
-        let after = |requests: u64| EngineLoad {
+        let after = |requests: u64| EngineMetricsSample {
             external_hit_tokens: external_hits.map(|tokens| tokens * requests),
             ..idle()
         };
@@ -239,7 +239,7 @@ async fn unknown_connector_that_crashes_its_engine_is_not_retried_by_any_picker(
     other_picker.take_closed_setups(1, &engines.closed_setups());
     assert!(!its_q.may_be_asked_for_prefill());
 
-    q.sampled(EngineLoad {
+    q.sampled(EngineMetricsSample {
         connector: KvConnector::Nixl,
         ..idle()
     });
@@ -263,7 +263,7 @@ async fn connector_is_not_blamed_for_a_restart_after_an_answer_or_a_missed_reque
 fn an_incompatible_connector_is_never_asked() {
     let (engines, [p, ..]) = pool(EngineKind::Vllm);
     let connector = KvConnector::Incompatible("MooncakeConnector");
-    p.sampled(EngineLoad {
+    p.sampled(EngineMetricsSample {
         connector,
         ..idle()
     });
@@ -281,7 +281,7 @@ fn a_decode_engine_without_the_connector_of_its_prefill_engine_is_a_finding() {
     }
     assert_eq!(seen(&engines), "");
 
-    let with_nixl = || EngineLoad {
+    let with_nixl = || EngineMetricsSample {
         connector: KvConnector::Nixl,
         ..idle()
     };

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine::{until, vllm};
-use crate::{Cause, EngineLoad, Engines, MonitorSettings, ScrapeSettingsError};
+use crate::{Cause, EngineMetricsSample, Engines, MonitorSettings, ScrapeSettingsError};
 
 /// A pool whose endpoints are asked every 10 ms.
 pub(super) struct Pool {
@@ -38,7 +38,7 @@ impl Pool {
         snapshot.all().find(|it| it.id.address == *address).cloned()
     }
 
-    pub(super) fn load(&self, address: &SocketAddr) -> Option<Arc<EngineLoad>> {
+    pub(super) fn load(&self, address: &SocketAddr) -> Option<Arc<EngineMetricsSample>> {
         self.engine(address)?.load()
     }
 
@@ -340,7 +340,7 @@ async fn idle_engine_of_a_large_pool_is_scraped_less_until_it_works_or_dies() {
     let engine = Arc::clone(&engines.current().engines[0]);
     engines.pace_scrapes(Arc::new(InFlightLoad::default()), &Policy::default());
     let delay_after = |samples, running| {
-        engine.sampled(EngineLoad::of(Load {
+        engine.sampled(EngineMetricsSample::of(Load {
             running,
             ..Load::default()
         }));

@@ -6,7 +6,7 @@ use common_engine::KvConnector;
 use tokio::time::Instant;
 
 use super::engine::vllm;
-use crate::{EngineLoad, metrics};
+use crate::{EngineMetricsSample, metrics};
 
 /// `path` is below `testdata`.
 pub(super) fn recorded(path: &str) -> String {
@@ -14,7 +14,7 @@ pub(super) fn recorded(path: &str) -> String {
     std::fs::read_to_string(path).unwrap()
 }
 
-fn read(page: &str) -> EngineLoad {
+fn read(page: &str) -> EngineMetricsSample {
     metrics::read(page.as_bytes(), Instant::now()).unwrap()
 }
 
@@ -51,7 +51,8 @@ fn a_vllm_that_only_offloads_has_an_unknown_connector() {
 #[test]
 fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
     let sample = read(&recorded("vllm/metrics/v0.32.0-nixl-unused.txt"));
-    let shared: EngineLoad = postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
+    let shared: EngineMetricsSample =
+        postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
     assert_eq!(shared.connector, KvConnector::Nixl);
 }
 
@@ -80,7 +81,7 @@ fn prefill_times_are_read_from_vllm_and_sglang() {
 
 #[test]
 fn a_picker_that_joins_learns_the_batch_limit_from_a_shared_sample() {
-    let after_seconds = |seconds, waiting| EngineLoad {
+    let after_seconds = |seconds, waiting| EngineMetricsSample {
         sampled_at: Instant::now() + Duration::from_secs(seconds),
         ..read(&vllm(waiting, 4, 0.1))
     };
@@ -89,7 +90,7 @@ fn a_picker_that_joins_learns_the_batch_limit_from_a_shared_sample() {
         of_reader = after_seconds(seconds, 1).after(Some(&of_reader));
     }
 
-    let shared: EngineLoad =
+    let shared: EngineMetricsSample =
         postcard::from_bytes(&postcard::to_stdvec(&of_reader).unwrap()).unwrap();
     let taken = shared.after(Some(&after_seconds(0, 0)));
     assert_eq!(taken.load.capacity.batch_limit(), Some(4));

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::EngineIdentity;
+use common_engine::EngineReportedConfig;
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::Load;
@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use super::engine::{until, vllm};
 use super::polls::{Pool, quick, view};
-use crate::{Cause, EngineKeys, EngineLoad, Engines, MonitorSettings, SampleExchange};
+use crate::{
+    Cause, EngineMetricsSample, Engines, EnginesByHashKey, MonitorSettings, SampleExchange,
+};
 
 /// Asks no engine, and its readings are never late.
 struct Picker {
@@ -37,7 +39,7 @@ impl Picker {
         Self {
             number,
             exchange: SampleExchange::new(
-                EngineKeys::new(Arc::clone(&engines), host.to_owned()),
+                EnginesByHashKey::new(Arc::clone(&engines), host.to_owned()),
                 number,
             ),
             engines,
@@ -53,7 +55,7 @@ impl Picker {
         let (snapshot, mut read) = (self.engines.current(), 0);
         for engine in snapshot.all() {
             if engine.uncovered().now_or_never().is_some() {
-                engine.sampled(EngineLoad::of(Load {
+                engine.sampled(EngineMetricsSample::of(Load {
                     running,
                     ..Load::default()
                 }));
@@ -116,12 +118,12 @@ async fn shared_sample_does_not_make_an_engine_reachable() {
 async fn shared_sample_that_lacks_ranks_is_ignored() {
     for (ranks, is_taken) in [(0..2, false), (0..4, true)] {
         let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
-        pickers[1].first().identified(EngineIdentity {
+        pickers[1].first().identified(EngineReportedConfig {
             ranks: 0..4,
-            ..EngineIdentity::default()
+            ..EngineReportedConfig::default()
         });
 
-        let mut sample = EngineLoad::of(Load::default());
+        let mut sample = EngineMetricsSample::of(Load::default());
         sample.ranks = ranks.map(|rank| (rank, Load::default())).collect();
         pickers[0].first().sampled(sample);
         exchange(&mut pickers);
@@ -137,7 +139,7 @@ async fn shared_sample_of_a_sleeping_engine_triggers_a_local_scrape() {
     exchange(&mut pickers);
     let reader = usize::from(pickers[0].read(1) == 0);
 
-    let mut asleep = EngineLoad::of(Load::default());
+    let mut asleep = EngineMetricsSample::of(Load::default());
     asleep.sleeps = true;
     pickers[reader].first().sampled(asleep);
     exchange(&mut pickers);
@@ -183,7 +185,8 @@ async fn health_checks_are_left_to_the_scraping_picker_while_results_agree() {
 async fn picker_resumes_scraping_when_shared_samples_stop() {
     let engine = TestEngine::with_metrics(Answer::Text(vllm(1, 0, 0.0))).await;
     let pools = [(); 2].map(|()| Pool::of(&[engine.address], quick()));
-    let keys = |n: u64| EngineKeys::new(Arc::clone(&pools[n as usize].engines), String::new());
+    let keys =
+        |n: u64| EnginesByHashKey::new(Arc::clone(&pools[n as usize].engines), String::new());
     let end = |n: u64| SampleExchange::new(keys(n), n);
     let [mut one, mut other] = [0, 1].map(end);
     let is_covered = |pool: &Pool| {
@@ -208,7 +211,7 @@ async fn picker_resumes_scraping_when_shared_samples_stop() {
 
 #[test]
 fn shared_sample_size_is_pinned_to_its_format_version() {
-    let mut sample = EngineLoad::of(Load::default());
+    let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks.push((1, sample.load));
     let bytes = postcard::to_stdvec(&sample).unwrap().len();
     assert_eq!((SampleExchange::FORMAT, bytes), (4, 144));

@@ -1,18 +1,18 @@
 //! What is read from metrics, whatever their form.
 
-use router_cost::{AdapterId, AdapterState, SentRequests};
+use router_cost::{AdapterAvailability, AdapterId, SentRequests};
 use tokio::time::Instant;
 
 use super::engine::vllm;
-use crate::EngineLoad;
+use crate::EngineMetricsSample;
 use crate::metrics::{self, ScrapeError};
 
-fn read(text: impl AsRef<[u8]>) -> Result<EngineLoad, ScrapeError> {
+fn read(text: impl AsRef<[u8]>) -> Result<EngineMetricsSample, ScrapeError> {
     metrics::read(text.as_ref(), Instant::now())
 }
 
 /// Waiting, running, share of the cache, first rank.
-fn figures(engine: &EngineLoad) -> (u32, u32, f64, Option<u32>) {
+fn figures(engine: &EngineMetricsSample) -> (u32, u32, f64, Option<u32>) {
     let load = &engine.load;
     (
         load.waiting,
@@ -23,7 +23,7 @@ fn figures(engine: &EngineLoad) -> (u32, u32, f64, Option<u32>) {
 }
 
 /// Three ordinary lines, of which one is replaced by something else.
-fn with(metric: &str, line: &[u8]) -> Result<EngineLoad, ScrapeError> {
+fn with(metric: &str, line: &[u8]) -> Result<EngineMetricsSample, ScrapeError> {
     let mut text = line.to_vec();
     for (name, value) in [
         ("vllm:num_requests_waiting", "3"),
@@ -313,7 +313,7 @@ fn the_size_of_the_cache_is_read_for_the_engine_and_for_each_rank() {
 
 #[test]
 fn the_adapters_that_ran_last_are_on_the_gpu() {
-    use AdapterState::{Absent, NoSlot, Ready};
+    use AdapterAvailability::{Absent, NoSlot, Ready};
     let states = |series: &[(&str, u32)]| {
         let line = |(running, time): &(&str, u32)| {
             format!(
@@ -355,7 +355,7 @@ fn served_token_counters_are_summed_over_ranks() {
 #[test]
 fn caching_counters_cover_only_the_engines_own_prefix_cache() {
     let caching = |text: &str| {
-        let caching = EngineLoad::parse(text).unwrap().served?.caching?;
+        let caching = EngineMetricsSample::parse(text).unwrap().served?.caching?;
         Some((caching.prompts, caching.local_hit_tokens))
     };
     let older_vllm = "vllm:num_requests_waiting 0\nvllm:num_requests_running 0\n\

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
-use crate::{MonitorSettings, SleepCounts};
+use crate::{AsleepAwakeEngineCounts, MonitorSettings};
 
 const PAUSED: &str = "/is_paused";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -75,8 +75,8 @@ fn asleep(pool: &Pool) -> usize {
     snapshot.all().filter(|engine| engine.is_asleep()).count()
 }
 
-fn counts(asleep: usize, awake: usize) -> SleepCounts {
-    SleepCounts { asleep, awake }
+fn counts(asleep: usize, awake: usize) -> AsleepAwakeEngineCounts {
+    AsleepAwakeEngineCounts { asleep, awake }
 }
 
 #[tokio::test]

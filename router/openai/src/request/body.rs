@@ -12,9 +12,9 @@ use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::NamedMultimodalItem;
+use crate::MultimodalItemWithUuid;
 
-pub use scan::MessagePosition;
+pub use scan::ChatMessageSpan;
 pub(super) use scan::{string_end, value_after_key};
 
 /// The deepest nesting of objects and arrays that most JSON parsers allow.
@@ -27,7 +27,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 
 /// The top-level members that a decision reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyMember {
+pub enum BodyMemberName {
     Model,
     Stream,
     Priority,
@@ -58,7 +58,7 @@ pub enum BodyMember {
     CacheKey,
 }
 
-impl BodyMember {
+impl BodyMemberName {
     fn named(name: &str) -> Option<Self> {
         Some(match name {
             "model" => Self::Model,
@@ -94,9 +94,9 @@ struct ValueSpan {
     is_given: bool,
 }
 
-/// The value of each [`BodyMember`]. Of a name that stands twice the last counts, as in engines. The
+/// The value of each [`BodyMemberName`]. Of a name that stands twice the last counts, as in engines. The
 /// length must name the enum's last variant.
-type Values = [Option<ValueSpan>; BodyMember::CacheKey as usize + 1];
+type Values = [Option<ValueSpan>; BodyMemberName::CacheKey as usize + 1];
 
 /// What one pass over a JSON body has found. All ranges and positions are byte offsets in that body.
 pub struct BodyFields {
@@ -111,12 +111,12 @@ pub struct BodyFields {
     pub has_multimodal_parts: bool,
     /// Where the first such content parts have their `type`.
     pub multimodal_types: Vec<usize>,
-    pub named_multimodal_items: Vec<NamedMultimodalItem>,
+    pub named_multimodal_items: Vec<MultimodalItemWithUuid>,
     /// The bytes that comparisons of prompts skip, in order: all but the end of each multimodal string,
     /// and text that clients change in every turn without effect on the tokens.
     pub ignored: Vec<Range<usize>>,
     /// The first turns of the conversation.
-    pub turns: Vec<MessagePosition>,
+    pub turns: Vec<ChatMessageSpan>,
     /// Where the objects and lists within the members end, such as tools and messages.
     pub item_ends: Vec<usize>,
     /// The parsed body, for a scorer of this process. Empty if it was not asked for or is too long.
@@ -184,11 +184,11 @@ impl<'de> Visitor<'de> for MemberSpans<'de> {
 
             // The next key shows where this value ends.
             next = members.next_key()?;
-            if let Some(member) = BodyMember::named(&name) {
+            if let Some(member) = BodyMemberName::named(&name) {
                 let range = value_between(self.text, key, next);
                 let is_given = !matches!(&self.text[range.clone()], "null" | "\"\"" | "[]");
                 self.values[member as usize] = Some(ValueSpan { range, is_given });
-                if member == BodyMember::Model {
+                if member == BodyMemberName::Model {
                     self.models += 1;
                 }
             }
@@ -237,7 +237,7 @@ impl BodyFields {
         if members.models > 1 {
             return Err(BodyError::ModelTwice);
         }
-        let model = match &members.values[BodyMember::Model as usize] {
+        let model = match &members.values[BodyMemberName::Model as usize] {
             Some(value) => model_name(&text[value.range.clone()])?,
             None => None,
         };
@@ -258,13 +258,13 @@ impl BodyFields {
     }
 
     /// Where a member's value is; `None` if it is missing, null or empty.
-    pub fn at(&self, member: BodyMember) -> Option<Range<usize>> {
+    pub fn at(&self, member: BodyMemberName) -> Option<Range<usize>> {
         let value = self.values[member as usize].clone()?;
         value.is_given.then_some(value.range)
     }
 
     /// The body with these members set, and every other byte as it was. `bytes` must be the body
-    /// that was read. Only the name of a [`BodyMember`] replaces an old value; any other is inserted.
+    /// that was read. Only the name of a [`BodyMemberName`] replaces an old value; any other is inserted.
     pub fn with(&self, bytes: &[u8], members: Vec<(&str, Value)>) -> Vec<u8> {
         let mut edits: Vec<_> = members
             .into_iter()
@@ -293,7 +293,7 @@ impl BodyFields {
 
     /// Unlike [`at`](Self::at), also finds a value that is null or empty.
     fn range_of(&self, name: &str) -> Option<Range<usize>> {
-        let value = self.values[BodyMember::named(name)? as usize].as_ref()?;
+        let value = self.values[BodyMemberName::named(name)? as usize].as_ref()?;
         Some(value.range.clone())
     }
 }

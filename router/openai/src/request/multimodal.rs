@@ -17,13 +17,13 @@ const HEAD_BYTES: usize = 1024;
 const DESCRIPTIONS: [&str; 4] = ["type", "uuid", "detail", "format"];
 
 /// A content part with vLLM's `uuid`, by which a later request can name it without its data.
-pub struct NamedMultimodalItem {
+pub struct MultimodalItemWithUuid {
     /// Where the uuid is in the body, without its quotes.
     pub uuid: Range<usize>,
     pub has_data: bool,
 }
 
-impl NamedMultimodalItem {
+impl MultimodalItemWithUuid {
     /// `part` is the JSON of the whole content part.
     pub(crate) fn new(uuid: Range<usize>, part: &[u8]) -> Self {
         let has_data = part.len() > uuid.len() + HEAD_BYTES

@@ -5,21 +5,21 @@
 
 use memchr::memmem;
 
-use crate::{ApiPath, BodyFields, BodyMember, Headers};
+use crate::{ApiPath, BodyFields, BodyMemberName, Headers};
 
 impl ApiPath {
     /// `fields` must have been read from `body`.
     pub fn of_body(body: &[u8], fields: &BodyFields, headers: &Headers) -> Self {
         let has = |member| fields.at(member).is_some();
-        if has(BodyMember::EmbeddingOption) {
+        if has(BodyMemberName::EmbeddingOption) {
             return Self::Named;
         }
 
-        if has(BodyMember::Messages) {
+        if has(BodyMemberName::Messages) {
             // Anthropic requires `max_tokens`, except for counting tokens.
             return match (
                 is_anthropic(body, fields, headers),
-                has(BodyMember::MaxTokens),
+                has(BodyMemberName::MaxTokens),
             ) {
                 (true, true) => Self::Messages,
                 (true, false) => Self::Named,
@@ -27,23 +27,23 @@ impl ApiPath {
             };
         }
 
-        match fields.at(BodyMember::Input).map(|range| &body[range]) {
+        match fields.at(BodyMemberName::Input).map(|range| &body[range]) {
             Some(input) if is_batch(input) => Self::Named,
             Some(_) => Self::Responses,
-            None if has(BodyMember::Prompt) => Self::Completion,
-            None if has(BodyMember::Text) || has(BodyMember::TokenIds) => Self::Generate,
-            None if has(BodyMember::Model) => Self::Named,
+            None if has(BodyMemberName::Prompt) => Self::Completion,
+            None if has(BodyMemberName::Text) || has(BodyMemberName::TokenIds) => Self::Generate,
+            None if has(BodyMemberName::Model) => Self::Named,
             None => Self::Unknown,
         }
     }
 }
 
 fn is_anthropic(body: &[u8], fields: &BodyFields, headers: &Headers) -> bool {
-    let tools = &body[fields.at(BodyMember::Tools).unwrap_or_default()];
+    let tools = &body[fields.at(BodyMemberName::Tools).unwrap_or_default()];
     let tools_have = |key: &str| memmem::find(tools, key.as_bytes()).is_some();
 
     headers.get("anthropic-version").is_some()
-        || fields.at(BodyMember::System).is_some()
+        || fields.at(BodyMemberName::System).is_some()
         || (!tools_have(r#""function""#) && tools_have(r#""input_schema""#))
 }
 

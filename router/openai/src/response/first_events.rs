@@ -24,7 +24,7 @@ const STATUS_BY_MESSAGE: [(&str, u16); 5] = [
 
 /// What a piece of a response's body says about the engine's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GenerationProgress {
+pub enum ChunkProgressSignal {
     /// Only comments, events that also precede a failure, or an unfinished event.
     None,
     /// The engine has generated something.
@@ -41,18 +41,18 @@ struct EventData {
     kind: Option<String>,
     object: Option<String>,
     error: Value,
-    response: Option<ResponseState>,
-    meta_info: Option<MetaInfo>,
+    response: Option<NestedResponseError>,
+    meta_info: Option<SglangMetaInfo>,
     choices: Option<Vec<ChunkChoice>>,
 }
 
 #[derive(Deserialize)]
-struct ResponseState {
+struct NestedResponseError {
     error: Option<Value>,
 }
 
 #[derive(Deserialize)]
-struct MetaInfo {
+struct SglangMetaInfo {
     finish_reason: Option<Value>,
 }
 
@@ -63,9 +63,9 @@ struct ChunkChoice {
 }
 
 /// `name` is from the event's line `event:`, and empty without one.
-pub(super) fn progress_of(name: &str, data: &[u8]) -> GenerationProgress {
+pub(super) fn progress_of(name: &str, data: &[u8]) -> ChunkProgressSignal {
     if data.is_empty() || OPENING_EVENTS.contains(&name) {
-        return GenerationProgress::None;
+        return ChunkProgressSignal::None;
     }
 
     let event: EventData = serde_json::from_slice(data).unwrap_or_default();
@@ -93,9 +93,9 @@ pub(super) fn progress_of(name: &str, data: &[u8]) -> GenerationProgress {
     let choices = event.choices.unwrap_or_default();
     let has_only_roles = !choices.is_empty() && choices.iter().all(ChunkChoice::has_only_role);
     if has_only_roles || OPENING_EVENTS.contains(&kind) {
-        GenerationProgress::None
+        ChunkProgressSignal::None
     } else {
-        GenerationProgress::Token
+        ChunkProgressSignal::Token
     }
 }
 
@@ -137,12 +137,12 @@ impl ChunkChoice {
     }
 }
 
-fn failure(error: &Value) -> GenerationProgress {
+fn failure(error: &Value) -> ChunkProgressSignal {
     let status = ["code", "status_code", "type"]
         .into_iter()
         .find_map(|name| status_in(&error[name]))
         .or_else(|| status_in_message(error["message"].as_str()?));
-    GenerationProgress::Error(status.unwrap_or(500))
+    ChunkProgressSignal::Error(status.unwrap_or(500))
 }
 
 /// Reads a number, or a name that OpenAI or Anthropic has for a status.
@@ -178,16 +178,18 @@ mod tests {
     use crate::response::sse::FirstEventBuffer;
 
     /// The first verdict, which must depend neither on the cuts nor on the kind of line end.
-    fn verdict(stream: &str) -> GenerationProgress {
-        let whole = GenerationProgress::of_opening(stream.as_bytes());
-        let is_verdict = |progress: &GenerationProgress| *progress != GenerationProgress::None;
+    fn verdict(stream: &str) -> ChunkProgressSignal {
+        let whole = ChunkProgressSignal::of_opening(stream.as_bytes());
+        let is_verdict = |progress: &ChunkProgressSignal| *progress != ChunkProgressSignal::None;
 
         for stream in [stream.to_owned(), stream.replace('\n', "\r\n")] {
             let stream = stream.as_bytes();
             let mut growing =
-                (0..=stream.len()).map(|end| GenerationProgress::of_opening(&stream[..end]));
+                (0..=stream.len()).map(|end| ChunkProgressSignal::of_opening(&stream[..end]));
             assert_eq!(
-                growing.find(is_verdict).unwrap_or(GenerationProgress::None),
+                growing
+                    .find(is_verdict)
+                    .unwrap_or(ChunkProgressSignal::None),
                 whole
             );
 
@@ -195,7 +197,7 @@ mod tests {
                 let mut opening = FirstEventBuffer::default();
                 let mut fed = stream.chunks(length).map(|piece| opening.feed(piece));
                 assert_eq!(
-                    fed.find(is_verdict).unwrap_or(GenerationProgress::None),
+                    fed.find(is_verdict).unwrap_or(ChunkProgressSignal::None),
                     whole
                 );
             }
@@ -228,7 +230,7 @@ mod tests {
             for (other, status) in [(cause, 500), (full, 503), (invalid, 400)] {
                 assert_eq!(
                     verdict(&stream.replace(cause, other)),
-                    GenerationProgress::Error(status),
+                    ChunkProgressSignal::Error(status),
                     "{api}"
                 );
             }
@@ -241,12 +243,16 @@ mod tests {
         for api in ["chat", "messages"] {
             for status in [500, 503, 429, 400] {
                 let stream = stream(api).replace(": 500", &format!(": {status}"));
-                assert_eq!(verdict(&stream), GenerationProgress::Error(status), "{api}");
+                assert_eq!(
+                    verdict(&stream),
+                    ChunkProgressSignal::Error(status),
+                    "{api}"
+                );
             }
         }
 
         // Only the broken connection shows this failure.
-        assert_eq!(verdict(&stream("responses")), GenerationProgress::None);
+        assert_eq!(verdict(&stream("responses")), ChunkProgressSignal::None);
     }
 
     #[test]
@@ -254,7 +260,7 @@ mod tests {
         for name in ["v1.0.1-whole-echo.sse", "v1.0.1-whole-generate.sse"] {
             assert_eq!(
                 verdict(&recorded("sglang", name)),
-                GenerationProgress::Token
+                ChunkProgressSignal::Token
             );
         }
 
@@ -268,7 +274,7 @@ mod tests {
             "[DONE]",
         ] {
             let stream = format!("event: ping\ndata: {{}}\n\ndata: {data}\n\n");
-            assert_eq!(verdict(&stream), GenerationProgress::Token, "{data}");
+            assert_eq!(verdict(&stream), ChunkProgressSignal::Token, "{data}");
         }
     }
 
@@ -302,7 +308,7 @@ mod tests {
         ] {
             assert_eq!(
                 verdict(&format!("{event}\n\n")),
-                GenerationProgress::Error(status)
+                ChunkProgressSignal::Error(status)
             );
         }
     }

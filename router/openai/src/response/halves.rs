@@ -11,11 +11,11 @@ mod raw_json;
 
 use bytes::Bytes;
 
-use self::cached_tokens::CachedTokens;
+use self::cached_tokens::PrefillCachedTokenFields;
 use self::echo::EchoedPromptLogprobs;
 use self::generate::PromptMetaInfos;
 use self::raw_json::{RawObject, elements};
-use crate::{ApiPath, Refused, RefusedKind, TransferBodies, parse_body};
+use crate::{ApiPath, Refused, RefusedKind, TransferBodyBuilder, parse_body};
 
 pub use joiner::{PrefillDecodeMerger, TooLongToJoin};
 
@@ -25,7 +25,7 @@ pub const PREFILL_BYTES_MAX: usize = 16 << 20;
 /// The prefill engine's part of the client's answer.
 #[derive(Default)]
 pub struct PrefillResponseFields {
-    cached_tokens: Option<CachedTokens>,
+    cached_tokens: Option<PrefillCachedTokenFields>,
     echoed: Option<EchoedPromptLogprobs>,
     generate: Option<PromptMetaInfos>,
     /// The client has asked for log probabilities, so an answer without this half is wrong.
@@ -35,7 +35,7 @@ pub struct PrefillResponseFields {
 
 impl PrefillResponseFields {
     /// `answer` is the prefill engine's body, cut at [`PREFILL_BYTES_MAX`]. `None` if it adds nothing.
-    pub async fn read(request: &TransferBodies, answer: Bytes) -> Option<Box<Self>> {
+    pub async fn read(request: &TransferBodyBuilder, answer: Bytes) -> Option<Box<Self>> {
         let path = request.path();
         let has_logprobs = request.needs_prefill_answer();
 
@@ -70,7 +70,7 @@ impl PrefillResponseFields {
         }
 
         let answer = RawObject::parse(answer)?;
-        half.cached_tokens = CachedTokens::read(&answer);
+        half.cached_tokens = PrefillCachedTokenFields::read(&answer);
         if has_logprobs && path == ApiPath::Completion {
             half.echoed = Some(EchoedPromptLogprobs::read(&elements(
                 answer.get("choices")?,

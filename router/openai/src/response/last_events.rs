@@ -7,7 +7,7 @@ use memchr::memmem::Finder;
 use serde_json::json;
 
 use super::end::{End, ResponseFault};
-use super::first_events::{GenerationProgress, progress_of};
+use super::first_events::{ChunkProgressSignal, progress_of};
 use crate::{ApiPath, Refused};
 
 /// The last events of messages and responses. The other APIs end with `[DONE]`.
@@ -78,7 +78,7 @@ impl StreamEndTracker {
         let may_be_failure = SIGNS_OF_FAILURE
             .iter()
             .any(|sign| sign.find(data).is_some());
-        if may_be_failure && let GenerationProgress::Error(status) = progress_of("", data) {
+        if may_be_failure && let ChunkProgressSignal::Error(status) = progress_of("", data) {
             self.error_status.get_or_insert(status);
         }
 
@@ -269,8 +269,11 @@ mod tests {
     #[test]
     fn a_comment_is_no_token() {
         let mut tap = tap_after(TOKEN, usize::MAX);
-        assert_eq!(tap.feed(b": keep-alive\n\n"), GenerationProgress::None);
-        assert_eq!(tap.feed(b":\n\ndata: {\"text\""), GenerationProgress::Token);
-        assert_eq!(tap.feed(b":\"a\"}\n\n"), GenerationProgress::Token);
+        assert_eq!(tap.feed(b": keep-alive\n\n"), ChunkProgressSignal::None);
+        assert_eq!(
+            tap.feed(b":\n\ndata: {\"text\""),
+            ChunkProgressSignal::Token
+        );
+        assert_eq!(tap.feed(b":\"a\"}\n\n"), ChunkProgressSignal::Token);
     }
 }

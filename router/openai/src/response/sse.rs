@@ -3,9 +3,9 @@
 use memchr::{memchr2, memmem};
 use serde::de::IgnoredAny;
 
-use super::first_events::{GenerationProgress, progress_of};
+use super::first_events::{ChunkProgressSignal, progress_of};
 
-impl GenerationProgress {
+impl ChunkProgressSignal {
     /// Judges a stream that has had no token yet. `opening` begins between two events, and may end
     /// anywhere.
     pub fn of_opening(opening: &[u8]) -> Self {
@@ -66,13 +66,13 @@ fn may_be_field(line: &[u8]) -> bool {
 pub(super) struct FirstEventBuffer(Vec<u8>);
 
 impl FirstEventBuffer {
-    pub(super) fn feed(&mut self, piece: &[u8]) -> GenerationProgress {
+    pub(super) fn feed(&mut self, piece: &[u8]) -> ChunkProgressSignal {
         if self.0.len() > LINE_BYTES_MAX {
-            return GenerationProgress::Token;
+            return ChunkProgressSignal::Token;
         }
 
         self.0.extend_from_slice(piece);
-        let progress = GenerationProgress::of_opening(&self.0);
+        let progress = ChunkProgressSignal::of_opening(&self.0);
 
         // Only the unfinished event is kept, and not the capacity that earlier events took.
         let ends = ["\n\n", "\n\r\n"].map(|end| memmem::rfind(&self.0, end.as_bytes()));
@@ -141,37 +141,37 @@ impl LineAssembler {
 mod tests {
     #[test]
     fn only_a_token_is_progress() {
-        use super::GenerationProgress;
+        use super::ChunkProgressSignal;
 
         for (piece, expected) in [
-            (": ping\n\n", GenerationProgress::None),
+            (": ping\n\n", ChunkProgressSignal::None),
             (
                 "event: response.created\ndata: {\"response\":{\"error\":null}}\n\n",
-                GenerationProgress::None,
+                ChunkProgressSignal::None,
             ),
             (
                 "data: {\"type\":\"response.in_progress\"}\n\n",
-                GenerationProgress::None,
+                ChunkProgressSignal::None,
             ),
             (
                 "event: response.created\ndata: {}\n\nevent: delta\ndata: {}\n\n",
-                GenerationProgress::Token,
+                ChunkProgressSignal::Token,
             ),
             (
                 "data: {\"text\":\"error\"}\r\n\r\n",
-                GenerationProgress::Token,
+                ChunkProgressSignal::Token,
             ),
             (
                 "data: {\"error\": {\"code\": 400}}\n\ndata: [DONE]\n\n",
-                GenerationProgress::Error(400),
+                ChunkProgressSignal::Error(400),
             ),
             (
                 "event: error\ndata: {\"type\":\"error\",\"error\":{}}\n\n",
-                GenerationProgress::Error(500),
+                ChunkProgressSignal::Error(500),
             ),
         ] {
             assert_eq!(
-                GenerationProgress::of_opening(piece.as_bytes()),
+                ChunkProgressSignal::of_opening(piece.as_bytes()),
                 expected,
                 "{piece}"
             );
@@ -194,7 +194,7 @@ mod tests {
         ] {
             assert_eq!(
                 opening.feed(piece.as_bytes()),
-                GenerationProgress::None,
+                ChunkProgressSignal::None,
                 "{piece}"
             );
         }
@@ -202,7 +202,7 @@ mod tests {
         assert!(opening.0.len() < 4);
         assert_eq!(
             opening.feed(b"event: delta\ndata: {}\n\n"),
-            GenerationProgress::Token
+            ChunkProgressSignal::Token
         );
     }
 
@@ -213,7 +213,7 @@ mod tests {
         let mut lines = LineAssembler::default();
 
         for piece in event.as_bytes().chunks(16_000) {
-            assert_eq!(opening.feed(piece), GenerationProgress::None);
+            assert_eq!(opening.feed(piece), ChunkProgressSignal::None);
             lines.feed(piece, |_| {});
         }
 

@@ -1,7 +1,7 @@
 //! Follows a response's body while it streams through: its first token, its usage, and its end.
 
 use super::end::{End, ResponseFault};
-use super::first_events::GenerationProgress;
+use super::first_events::ChunkProgressSignal;
 use super::last_events::StreamEndTracker;
 use super::sse::{FirstEventBuffer, LineAssembler, has_only_comments};
 use super::usage::{BodyTail, Usage, in_line, media_type};
@@ -13,7 +13,7 @@ const INFLATED_BYTES: usize = 16 << 20;
 
 /// Reads a response's body in bounded memory.
 pub struct ResponseTap {
-    format: AnswerFormat,
+    format: ResponseFormatParser,
     compressed: Option<Box<Inflater>>,
     has_length: bool,
     found: Option<Usage>,
@@ -21,7 +21,7 @@ pub struct ResponseTap {
     opening: Option<FirstEventBuffer>,
 }
 
-enum AnswerFormat {
+enum ResponseFormatParser {
     /// An unknown content type or encoding.
     Off,
     Sse(LineAssembler, StreamEndTracker),
@@ -32,7 +32,7 @@ impl ResponseTap {
     /// A tap that finds no usage, and takes any piece for a token.
     pub fn off() -> Self {
         Self {
-            format: AnswerFormat::Off,
+            format: ResponseFormatParser::Off,
             compressed: None,
             has_length: false,
             found: None,
@@ -50,11 +50,11 @@ impl ResponseTap {
 
         let kind = media_type(header("content-type"));
         let format = if kind.eq_ignore_ascii_case("text/event-stream") {
-            AnswerFormat::Sse(LineAssembler::default(), StreamEndTracker::new())
+            ResponseFormatParser::Sse(LineAssembler::default(), StreamEndTracker::new())
         } else if kind.eq_ignore_ascii_case("application/json") {
-            AnswerFormat::Json(BodyTail::default())
+            ResponseFormatParser::Json(BodyTail::default())
         } else {
-            AnswerFormat::Off
+            ResponseFormatParser::Off
         };
 
         Self {
@@ -69,7 +69,7 @@ impl ResponseTap {
     }
 
     /// Reads the next piece of the body, and says whether the engine has begun to generate.
-    pub fn feed(&mut self, bytes: &[u8]) -> GenerationProgress {
+    pub fn feed(&mut self, bytes: &[u8]) -> ChunkProgressSignal {
         let progress = self.progress(bytes);
 
         match &mut self.compressed {
@@ -112,10 +112,10 @@ impl ResponseTap {
     /// Judges the response. `seen` is what became of its connections, which counts unless an event has
     /// ended the stream: clients close at the last event, and engines end a failed body regularly.
     pub fn finish(&mut self, seen: End) -> (End, Option<Usage>) {
-        match std::mem::replace(&mut self.format, AnswerFormat::Off) {
-            AnswerFormat::Off => (seen, None),
-            AnswerFormat::Json(tail) => (seen, tail.usage()),
-            AnswerFormat::Sse(mut lines, mut events) => {
+        match std::mem::replace(&mut self.format, ResponseFormatParser::Off) {
+            ResponseFormatParser::Off => (seen, None),
+            ResponseFormatParser::Json(tail) => (seen, tail.usage()),
+            ResponseFormatParser::Sse(mut lines, mut events) => {
                 lines.finish(|line| {
                     self.found = in_line(line, self.found);
                     events.read_line(line);
@@ -133,19 +133,19 @@ impl ResponseTap {
     }
 
     /// Only a plain event stream can show that a piece is no token.
-    fn progress(&mut self, bytes: &[u8]) -> GenerationProgress {
+    fn progress(&mut self, bytes: &[u8]) -> ChunkProgressSignal {
         let Some(events) = self.plain_events() else {
-            return GenerationProgress::Token;
+            return ChunkProgressSignal::Token;
         };
         if has_only_comments(bytes) && events.is_between_events() {
-            return GenerationProgress::None;
+            return ChunkProgressSignal::None;
         }
         let Some(opening) = &mut self.opening else {
-            return GenerationProgress::Token;
+            return ChunkProgressSignal::Token;
         };
 
         let progress = opening.feed(bytes);
-        if progress != GenerationProgress::None {
+        if progress != ChunkProgressSignal::None {
             self.opening = None;
         }
         progress
@@ -153,9 +153,9 @@ impl ResponseTap {
 
     fn read(&mut self, bytes: &[u8]) {
         match &mut self.format {
-            AnswerFormat::Off => {}
-            AnswerFormat::Json(tail) => tail.feed(bytes),
-            AnswerFormat::Sse(lines, events) => {
+            ResponseFormatParser::Off => {}
+            ResponseFormatParser::Json(tail) => tail.feed(bytes),
+            ResponseFormatParser::Sse(lines, events) => {
                 lines.feed(bytes, |line| {
                     // With usage in every event, the last one counts.
                     self.found = in_line(line, self.found);
@@ -168,7 +168,7 @@ impl ResponseTap {
 
     fn plain_events(&self) -> Option<&StreamEndTracker> {
         match &self.format {
-            AnswerFormat::Sse(_, events) if self.compressed.is_none() => Some(events),
+            ResponseFormatParser::Sse(_, events) if self.compressed.is_none() => Some(events),
             _ => None,
         }
     }

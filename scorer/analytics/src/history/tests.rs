@@ -84,7 +84,7 @@ fn engine_history_is_bounded_and_forgets_idle_engines() {
 #[test]
 fn adapter_and_engine_churn_does_not_displace_long_lived_histories() {
     let mut history = History::default();
-    let engines = EngineCount { up: 1, all: 1 };
+    let engines = UpAndTotalEngines { up: 1, all: 1 };
 
     for now in (0..500).step_by(SAMPLE_S as usize) {
         history.forget_idle(now);
@@ -236,12 +236,12 @@ fn history_keeps_a_short_outage_visible_in_bounded_memory() {
     let mut history = History::default();
     for now in 0..2 * HOUR_S {
         let up = u32::from(now != HOUR_S + 7);
-        history.note_engines(now, Fleet, EngineCount { up, all: 1 });
+        history.note_engines(now, Fleet, UpAndTotalEngines { up, all: 1 });
         history.count(now, &ended(&now.to_string(), 200, 1), true);
     }
 
     let engines = history.sum(Fleet, Resolution::COARSE, HOUR_S, 1e9).engines;
-    assert_eq!(engines, Some(EngineCount { up: 0, all: 1 }));
+    assert_eq!(engines, Some(UpAndTotalEngines { up: 0, all: 1 }));
     assert!(history.fleet.0.iter().all(|(_, steps)| steps.len() == 121));
     assert_eq!(history.models().count(), MODELS_MAX);
 

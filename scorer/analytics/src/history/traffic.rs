@@ -3,7 +3,7 @@
 use proto_api::v1::{Decision, DecisionResult};
 use serde::Serialize;
 
-use crate::counters::{CounterSums, EngineCounterIncrease};
+use crate::counters::{CountedAndRoutedSums, EngineCounterIncrease};
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TrafficSums {
@@ -31,7 +31,7 @@ pub(super) struct TrafficSums {
     pub(super) objective_met: u64,
 
     #[serde(skip)]
-    pub(super) counters: CounterSums,
+    pub(super) counters: CountedAndRoutedSums,
     /// The time that the prompts of `counters.estimated` would take without any hit.
     #[serde(skip)]
     estimated_prompt_seconds: f64,
@@ -58,7 +58,7 @@ impl TrafficSums {
     }
 
     /// Counters that only correct the estimates of routed requests.
-    pub(super) fn of_counters(counters: CounterSums) -> Self {
+    pub(super) fn of_counters(counters: CountedAndRoutedSums) -> Self {
         Self {
             counters,
             ..Self::default()
@@ -117,7 +117,7 @@ impl TrafficSums {
         self.saved_seconds += saved_seconds;
 
         if is_counted {
-            self.counters += CounterSums::of_request(tokens);
+            self.counters += CountedAndRoutedSums::of_request(tokens);
         }
         if is_counted && tokens.estimated {
             self.estimated_prompt_seconds += f64::from(tokens.prompt) * token_seconds;
@@ -127,7 +127,7 @@ impl TrafficSums {
 
     /// Replaces estimated hits by the counters' hit rate. If these sums lack the counters, the rate is
     /// that of a `wider` span of time.
-    pub(super) fn correct_estimates(&mut self, wider: impl FnOnce() -> CounterSums) {
+    pub(super) fn correct_estimates(&mut self, wider: impl FnOnce() -> CountedAndRoutedSums) {
         let estimated = self.counters.estimated;
         if estimated.prompt == 0 {
             return;

@@ -6,7 +6,7 @@
 //!             hit              index     the index                               by its text
 //! ```
 //! The scorer traces the prompt's blocks through the index when the request is routed. Beyond them
-//! only the text is known, from [`SentPrompts`].
+//! only the text is known, from [`SentPrefixHistory`].
 
 use std::time::Instant;
 
@@ -16,11 +16,11 @@ use proto_api::v1::{
     Causes, ConsideredEndpoint, Decision, DecisionResult, PrefixTrace, RequestTokens,
 };
 
-use super::hits::Basis;
-use super::reasons::{CacheMissReason, CauseKind};
-use super::sent_prompts::{PrefixUsage, SentPrefixMatch, SentPrompts};
-use super::tally::{SavingsSums, SavingsTally, SumKind};
-use crate::counters::CounterSums;
+use super::hits::HitCountBasis;
+use super::reasons::{CacheMissCategory, CacheMissReason};
+use super::sent_prompts::{PrefixUsage, SentPrefixHistory, SentPrefixMatch};
+use super::tally::{SavingsCounterKind, SavingsSums, SavingsTally};
+use crate::counters::CountedAndRoutedSums;
 
 /// The block size that is assumed where the engines' is unknown.
 const BLOCK_TOKENS: u32 = 64;
@@ -48,7 +48,7 @@ struct ComputedTokenReasons {
     changed_at: Option<String>,
 }
 
-impl SentPrompts {
+impl SentPrefixHistory {
     /// Counts a request that an engine of this cluster has answered, explains it, and remembers its
     /// packed `checkpoints`. `is_counted` says whether the engine's own counters are read too.
     pub(crate) fn explain(
@@ -80,10 +80,10 @@ impl SentPrompts {
 
         let causes = explanation.causes();
         tally.add(model, now, |sums| {
-            sums[SumKind::Requests] += 1;
-            Basis::of(tokens).count(sums, tokens.prompt, cached);
+            sums[SavingsCounterKind::Requests] += 1;
+            HitCountBasis::of(tokens).count(sums, tokens.prompt, cached);
             if is_counted {
-                sums.add_counters(CounterSums::of_request(tokens));
+                sums.add_counters(CountedAndRoutedSums::of_request(tokens));
             }
             explanation.count(sums, &decision.request_id);
             sums.requesters.add_request(decision, &causes);
@@ -104,10 +104,10 @@ impl SentPrompts {
         }
         explanation.up_to(explanation.prompt, CacheMissReason::New);
 
-        if explanation.tokens_of(CauseKind::Changed) > 0 {
+        if explanation.tokens_of(CacheMissCategory::Changed) > 0 {
             explanation.changed_at = comparison.describe_change();
         }
-        if explanation.tokens_of(CauseKind::Evicted) > 0 {
+        if explanation.tokens_of(CacheMissCategory::Evicted) > 0 {
             explanation.unused_ms = comparison.unused_ms();
         }
     }
@@ -365,7 +365,7 @@ impl ComputedTokenReasons {
             .filter(|(_, tokens)| *tokens > 0)
     }
 
-    fn tokens_of(&self, kind: CauseKind) -> u32 {
+    fn tokens_of(&self, kind: CacheMissCategory) -> u32 {
         let of_kind = self
             .reasons()
             .filter(|(reason, _)| reason.text().cause == kind);
@@ -380,14 +380,14 @@ impl ComputedTokenReasons {
             .map(|text| text.name.to_owned());
 
         Causes {
-            new: self.tokens_of(CauseKind::New),
-            held_elsewhere: self.tokens_of(CauseKind::HeldElsewhere),
-            evicted: self.tokens_of(CauseKind::Evicted),
-            changed: self.tokens_of(CauseKind::Changed),
-            rewritten: self.tokens_of(CauseKind::Rewritten),
-            not_cacheable: self.tokens_of(CauseKind::NotCacheable),
-            not_indexed: self.tokens_of(CauseKind::NotIndexed),
-            unexplained: self.tokens_of(CauseKind::Unexplained),
+            new: self.tokens_of(CacheMissCategory::New),
+            held_elsewhere: self.tokens_of(CacheMissCategory::HeldElsewhere),
+            evicted: self.tokens_of(CacheMissCategory::Evicted),
+            changed: self.tokens_of(CacheMissCategory::Changed),
+            rewritten: self.tokens_of(CacheMissCategory::Rewritten),
+            not_cacheable: self.tokens_of(CacheMissCategory::NotCacheable),
+            not_indexed: self.tokens_of(CacheMissCategory::NotIndexed),
+            unexplained: self.tokens_of(CacheMissCategory::Unexplained),
             unused_ms: self.unused_ms,
             changed_at: self.changed_at.clone(),
             reasons: reasons.collect(),
@@ -406,8 +406,8 @@ impl ComputedTokenReasons {
 
         if let Some(unused_ms) = self.unused_ms {
             let removed = u64::from(self.by_reason[CacheMissReason::Removed as usize]);
-            sums[SumKind::UnusedTokens] += removed;
-            sums[SumKind::UnusedTokenSeconds] += removed * u64::from(unused_ms) / 1000;
+            sums[SavingsCounterKind::UnusedTokens] += removed;
+            sums[SavingsCounterKind::UnusedTokenSeconds] += removed * u64::from(unused_ms) / 1000;
         }
     }
 }

@@ -4,19 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use super::reasons::CacheMissReason;
 use super::shares::share;
-use super::tally::{SavingsSums, SumKind};
-use crate::counters::{CounterSums, PromptTokenCounts};
+use super::tally::{SavingsCounterKind, SavingsSums};
+use crate::counters::{CountedAndRoutedSums, PromptTokenCounts};
 
-/// The sums that hold a [`CounterSums`].
-const STORED: [SumKind; 8] = [
-    SumKind::CounterRequests,
-    SumKind::CounterPrompt,
-    SumKind::CounterCached,
-    SumKind::CoveredRequests,
-    SumKind::CoveredKnownPrompt,
-    SumKind::CoveredKnownCached,
-    SumKind::CoveredEstimatedPrompt,
-    SumKind::CoveredEstimatedCached,
+/// The sums that hold a [`CountedAndRoutedSums`].
+const STORED: [SavingsCounterKind; 8] = [
+    SavingsCounterKind::CounterRequests,
+    SavingsCounterKind::CounterPrompt,
+    SavingsCounterKind::CounterCached,
+    SavingsCounterKind::CoveredRequests,
+    SavingsCounterKind::CoveredKnownPrompt,
+    SavingsCounterKind::CoveredKnownCached,
+    SavingsCounterKind::CoveredEstimatedPrompt,
+    SavingsCounterKind::CoveredEstimatedCached,
 ];
 
 /// Where hits that no picker expected most likely were. All other reasons follow.
@@ -28,7 +28,7 @@ const UNEXPECTED_HITS: [CacheMissReason; 3] = [
 
 /// What the engines' metrics tell, whoever routes.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct EngineMetrics {
+pub struct EngineReportedHitTotals {
     pub requests: u64,
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
@@ -37,7 +37,7 @@ pub struct EngineMetrics {
     pub other_tokens: u64,
 }
 
-impl EngineMetrics {
+impl EngineReportedHitTotals {
     /// `None` if no engine has counted a prompt.
     pub(super) fn of(sums: &SavingsSums) -> Option<Self> {
         let counters = sums.counters();
@@ -53,7 +53,7 @@ impl EngineMetrics {
 }
 
 impl SavingsSums {
-    pub(super) fn add_counters(&mut self, counters: CounterSums) {
+    pub(super) fn add_counters(&mut self, counters: CountedAndRoutedSums) {
         let values = [
             counters.counted_requests,
             counters.counted.prompt,
@@ -69,19 +69,25 @@ impl SavingsSums {
         }
     }
 
-    pub(super) fn counters(&self) -> CounterSums {
-        let tokens = |prompt: SumKind, cached: SumKind| PromptTokenCounts {
+    pub(super) fn counters(&self) -> CountedAndRoutedSums {
+        let tokens = |prompt: SavingsCounterKind, cached: SavingsCounterKind| PromptTokenCounts {
             prompt: self[prompt],
             cached: self[cached],
         };
-        CounterSums {
-            counted_requests: self[SumKind::CounterRequests],
-            counted: tokens(SumKind::CounterPrompt, SumKind::CounterCached),
-            routed_requests: self[SumKind::CoveredRequests],
-            known: tokens(SumKind::CoveredKnownPrompt, SumKind::CoveredKnownCached),
+        CountedAndRoutedSums {
+            counted_requests: self[SavingsCounterKind::CounterRequests],
+            counted: tokens(
+                SavingsCounterKind::CounterPrompt,
+                SavingsCounterKind::CounterCached,
+            ),
+            routed_requests: self[SavingsCounterKind::CoveredRequests],
+            known: tokens(
+                SavingsCounterKind::CoveredKnownPrompt,
+                SavingsCounterKind::CoveredKnownCached,
+            ),
             estimated: tokens(
-                SumKind::CoveredEstimatedPrompt,
-                SumKind::CoveredEstimatedCached,
+                SavingsCounterKind::CoveredEstimatedPrompt,
+                SavingsCounterKind::CoveredEstimatedCached,
             ),
         }
     }
@@ -95,9 +101,9 @@ impl SavingsSums {
         let missed = self
             .counters()
             .missed_hits()
-            .min(sums[SumKind::PredictedCached]);
-        sums[SumKind::PredictedCached] -= missed;
-        sums[SumKind::Cached] -= missed;
+            .min(sums[SavingsCounterKind::PredictedCached]);
+        sums[SavingsCounterKind::PredictedCached] -= missed;
+        sums[SavingsCounterKind::Cached] -= missed;
         sums[CacheMissReason::MissedHit] += missed;
 
         let Some(correction) = self.counters().correction() else {
@@ -105,9 +111,10 @@ impl SavingsSums {
         };
         let estimated = correction.estimated;
 
-        sums[SumKind::EstimatedPrompt] -= estimated.prompt;
-        sums[SumKind::EstimatedCached] -= estimated.cached;
-        sums[SumKind::Cached] = sums[SumKind::Cached] - estimated.cached + correction.cached;
+        sums[SavingsCounterKind::EstimatedPrompt] -= estimated.prompt;
+        sums[SavingsCounterKind::EstimatedCached] -= estimated.cached;
+        sums[SavingsCounterKind::Cached] =
+            sums[SavingsCounterKind::Cached] - estimated.cached + correction.cached;
 
         let overestimated = estimated.cached.saturating_sub(correction.cached);
         sums[CacheMissReason::NotReused] = correction.not_reused;
@@ -126,7 +133,7 @@ impl SavingsSums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::savings::hits::Basis;
+    use crate::savings::hits::HitCountBasis;
 
     #[test]
     fn predicted_hits_that_the_counters_rule_out_are_not_reported() {
@@ -137,19 +144,19 @@ mod tests {
             ("other clients", 2_000, 700, 600),
         ] {
             let mut sums = SavingsSums::default();
-            Basis::Predicted.count(&mut sums, 1_000, 600);
-            sums.add_counters(CounterSums {
+            HitCountBasis::Predicted.count(&mut sums, 1_000, 600);
+            sums.add_counters(CountedAndRoutedSums {
                 counted: PromptTokenCounts { prompt, cached },
                 known: PromptTokenCounts {
                     prompt: 1_000,
                     cached: 600,
                 },
-                ..CounterSums::default()
+                ..CountedAndRoutedSums::default()
             });
 
             let corrected = sums.corrected();
 
-            assert_eq!(corrected[SumKind::Cached], expected, "{case}");
+            assert_eq!(corrected[SavingsCounterKind::Cached], expected, "{case}");
             assert_eq!(
                 corrected[CacheMissReason::MissedHit],
                 600 - expected,

@@ -28,18 +28,18 @@ const KEYS_MIN: u64 = KEYS_MAX / 16;
 /// cannot be confused, because a key depends on its model.
 #[derive(Debug, Default)]
 pub(super) struct EvictedByModel {
-    slots: Slab<ModelEntry>,
+    slots: Slab<ModelEvictionsEntry>,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ModelSlot(usize);
 
 #[derive(Debug)]
-struct ModelEntry {
+struct ModelEvictionsEntry {
     /// `None` for the shared slot.
     name: Option<Arc<str>>,
     holders: usize,
-    blocks: EvictedBlocks,
+    blocks: EvictedBlockSample,
 }
 
 impl EvictedByModel {
@@ -50,10 +50,10 @@ impl EvictedByModel {
         let name = has_own_slot.then_some(model);
 
         let slot = self.find(name).unwrap_or_else(|| {
-            self.slots.insert(ModelEntry {
+            self.slots.insert(ModelEvictionsEntry {
                 name: name.map(Arc::from),
                 holders: 0,
-                blocks: EvictedBlocks::default(),
+                blocks: EvictedBlockSample::default(),
             })
         });
         self.slots[slot].holders += 1;
@@ -81,22 +81,22 @@ impl EvictedByModel {
 }
 
 impl Index<ModelSlot> for EvictedByModel {
-    type Output = EvictedBlocks;
+    type Output = EvictedBlockSample;
 
-    fn index(&self, ModelSlot(slot): ModelSlot) -> &EvictedBlocks {
+    fn index(&self, ModelSlot(slot): ModelSlot) -> &EvictedBlockSample {
         &self.slots[slot].blocks
     }
 }
 
 impl IndexMut<ModelSlot> for EvictedByModel {
-    fn index_mut(&mut self, ModelSlot(slot): ModelSlot) -> &mut EvictedBlocks {
+    fn index_mut(&mut self, ModelSlot(slot): ModelSlot) -> &mut EvictedBlockSample {
         &mut self.slots[slot].blocks
     }
 }
 
 /// A sample of the blocks that one model's engines have evicted.
 #[derive(Debug, Default)]
-pub(super) struct EvictedBlocks {
+pub(super) struct EvictedBlockSample {
     /// The blocks that fit into the caches of the engines that have evicted any.
     capacity: u64,
     /// How often the sample was halved.
@@ -108,7 +108,7 @@ pub(super) struct EvictedBlocks {
     lost: HashMap<BlockKey, (u64, Instant)>,
 }
 
-impl EvictedBlocks {
+impl EvictedBlockSample {
     /// The blocks that each sampled one stands for.
     #[inline]
     pub(super) fn weight(&self) -> u64 {
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn eviction_sample_gets_denser_when_capacity_shrinks() {
-        let mut evicted = EvictedBlocks::default();
+        let mut evicted = EvictedBlockSample::default();
         evicted.resize(0, 10_000 * 1_000);
         assert_eq!(evicted.weight(), 8192);
 

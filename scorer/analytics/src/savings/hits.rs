@@ -4,13 +4,13 @@
 use proto_api::v1::RequestTokens;
 use serde::{Deserialize, Serialize};
 
-use super::tally::{SavingsSums, SumKind};
+use super::tally::{SavingsCounterKind, SavingsSums};
 use crate::counters::HitEstimateCorrection;
 
 /// How the cached tokens of a request are known, from the most reliable to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Basis {
+pub enum HitCountBasis {
     Reported,
     Predicted,
     Estimated,
@@ -18,8 +18,8 @@ pub enum Basis {
 
 /// The requests whose cached tokens are known in one way.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Hits {
-    pub basis: Basis,
+pub struct CacheHitsOfBasis {
+    pub basis: HitCountBasis,
     /// The cached tokens are from the engines' counters, and not from the single requests.
     #[serde(default)]
     pub from_metrics: bool,
@@ -28,7 +28,7 @@ pub struct Hits {
     pub cached_tokens: u64,
 }
 
-impl Basis {
+impl HitCountBasis {
     const ALL: [Self; 3] = [Self::Reported, Self::Predicted, Self::Estimated];
 
     pub(super) fn of(tokens: RequestTokens) -> Self {
@@ -42,17 +42,29 @@ impl Basis {
     }
 
     pub(super) fn count(self, sums: &mut SavingsSums, prompt: u32, cached: u32) {
-        for (prompt_sum, cached_sum) in [self.sums(), (SumKind::Prompt, SumKind::Cached)] {
+        for (prompt_sum, cached_sum) in [
+            self.sums(),
+            (SavingsCounterKind::Prompt, SavingsCounterKind::Cached),
+        ] {
             sums[prompt_sum] += u64::from(prompt);
             sums[cached_sum] += u64::from(cached);
         }
     }
 
-    fn sums(self) -> (SumKind, SumKind) {
+    fn sums(self) -> (SavingsCounterKind, SavingsCounterKind) {
         match self {
-            Self::Reported => (SumKind::ReportedPrompt, SumKind::ReportedCached),
-            Self::Predicted => (SumKind::PredictedPrompt, SumKind::PredictedCached),
-            Self::Estimated => (SumKind::EstimatedPrompt, SumKind::EstimatedCached),
+            Self::Reported => (
+                SavingsCounterKind::ReportedPrompt,
+                SavingsCounterKind::ReportedCached,
+            ),
+            Self::Predicted => (
+                SavingsCounterKind::PredictedPrompt,
+                SavingsCounterKind::PredictedCached,
+            ),
+            Self::Estimated => (
+                SavingsCounterKind::EstimatedPrompt,
+                SavingsCounterKind::EstimatedCached,
+            ),
         }
     }
 
@@ -65,10 +77,10 @@ impl Basis {
     }
 }
 
-impl Hits {
+impl CacheHitsOfBasis {
     /// The parts of [corrected](SavingsSums::corrected) sums that have tokens.
     pub(super) fn all(sums: &SavingsSums) -> Vec<Self> {
-        let of_basis = |basis: Basis| {
+        let of_basis = |basis: HitCountBasis| {
             let (prompt, cached) = basis.sums();
             (sums[prompt] > 0).then(|| Self {
                 basis,
@@ -80,16 +92,16 @@ impl Hits {
         };
 
         let of_counters = sums.counters().correction().map(Self::of_counters);
-        let of_requests = Basis::ALL.into_iter().filter_map(of_basis);
+        let of_requests = HitCountBasis::ALL.into_iter().filter_map(of_basis);
         of_counters.into_iter().chain(of_requests).collect()
     }
 
     fn of_counters(correction: HitEstimateCorrection) -> Self {
         let (basis, label) = if correction.is_exact {
-            (Basis::Reported, "as the engines' metrics report")
+            (HitCountBasis::Reported, "as the engines' metrics report")
         } else {
             (
-                Basis::Estimated,
+                HitCountBasis::Estimated,
                 "estimated from the hit rate in the engines' metrics",
             )
         };
@@ -105,5 +117,5 @@ impl Hits {
 
 /// Whether estimates can make the hit rate wrong by more than one percentage point.
 pub(super) fn rest_on_estimates(sums: &SavingsSums) -> bool {
-    sums[SumKind::EstimatedCached] > sums[SumKind::Prompt] / 100
+    sums[SavingsCounterKind::EstimatedCached] > sums[SavingsCounterKind::Prompt] / 100
 }

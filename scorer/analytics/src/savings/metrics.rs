@@ -5,9 +5,9 @@ use std::sync::Arc;
 use common_server::metrics::{Registry, Scrape};
 
 use super::more_cache::TIMES;
-use super::reasons::CauseKind;
+use super::reasons::CacheMissCategory;
 use super::stored_blocks::ComputedBlockCounter;
-use super::tally::{SavingsSums, SavingsTally, SumKind};
+use super::tally::{SavingsCounterKind, SavingsSums, SavingsTally};
 
 /// `requests` is the tally that [`Decisions::new`](crate::Decisions::new) gets.
 pub fn register_savings<'a>(
@@ -32,7 +32,7 @@ fn read_sums(scrape: &mut Scrape, sums: &SavingsSums) {
         "kvatlas_scorer_computed_tokens",
         "Prompt tokens of routed requests that no cache saved, by cause",
     );
-    for kind in CauseKind::ALL {
+    for kind in CacheMissCategory::ALL {
         computed.add(&[("cause", kind.name())], sums.of_cause(kind));
     }
 
@@ -40,16 +40,25 @@ fn read_sums(scrape: &mut Scrape, sums: &SavingsSums) {
         "kvatlas_scorer_engine_tokens",
         "Prompt tokens, and the cached ones among them, by the engines' own counters",
     );
-    counted.add(&[("type", "prompt")], sums[SumKind::CounterPrompt]);
-    counted.add(&[("type", "cached")], sums[SumKind::CounterCached]);
+    counted.add(
+        &[("type", "prompt")],
+        sums[SavingsCounterKind::CounterPrompt],
+    );
+    counted.add(
+        &[("type", "cached")],
+        sums[SavingsCounterKind::CounterCached],
+    );
 
     let stored = scrape.counters(
         "kvatlas_scorer_stored_tokens",
         "Tokens that engines computed, by their events, and by where they were held already",
     );
-    let elsewhere = sums[SumKind::StoredElsewhere];
+    let elsewhere = sums[SavingsCounterKind::StoredElsewhere];
     stored.add(&[("held", "elsewhere")], elsewhere);
-    stored.add(&[("held", "nowhere")], sums[SumKind::Stored] - elsewhere);
+    stored.add(
+        &[("held", "nowhere")],
+        sums[SavingsCounterKind::Stored] - elsewhere,
+    );
 
     let avoidable = scrape.counters(
         "kvatlas_scorer_avoidable_tokens",

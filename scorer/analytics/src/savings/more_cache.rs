@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use super::hits;
 use super::reasons::CacheMissReason;
 use super::shares::{is_routed_here, share};
-use super::tally::{SavingsSums, SumKind};
+use super::tally::{SavingsCounterKind, SavingsSums};
 
 /// The multiples of today's caches that are estimated.
-pub(super) const TIMES: [(u32, SumKind); 3] = [
-    (2, SumKind::Within2),
-    (4, SumKind::Within4),
-    (8, SumKind::Within8),
+pub(super) const TIMES: [(u32, SavingsCounterKind); 3] = [
+    (2, SavingsCounterKind::Within2),
+    (4, SavingsCounterKind::Within4),
+    (8, SavingsCounterKind::Within8),
 ];
 
 /// The blocks of one prompt share their fate, so an estimate needs many prompts.
@@ -22,7 +22,7 @@ const RECOMPUTATIONS_MIN: u64 = 10;
 const SAMPLED_ENOUGH: u64 = 3_000;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct MoreCache {
+pub struct LargerCacheEstimate {
     pub times: u32,
     pub saved_tokens: u64,
     /// `None` if another router sends the requests, or today's hit rate is an estimate.
@@ -44,11 +44,11 @@ pub(super) enum MoreCacheVerdict {
 
 impl MoreCacheVerdict {
     pub(super) fn of(sums: &SavingsSums) -> Self {
-        let stored = sums[SumKind::Stored];
-        let saved = sums[SumKind::Within8];
+        let stored = sums[SavingsCounterKind::Stored];
+        let saved = sums[SavingsCounterKind::Within8];
         let evicted = sums[CacheMissReason::Removed];
-        let is_sample_large = sums[SumKind::SampledBlocks] >= SAMPLED_ENOUGH;
-        let is_sample_whole = sums[SumKind::UnsampledBlocks] == 0;
+        let is_sample_large = sums[SavingsCounterKind::SampledBlocks] >= SAMPLED_ENOUGH;
+        let is_sample_whole = sums[SavingsCounterKind::UnsampledBlocks] == 0;
 
         if stored == 0 {
             Self::NothingStored
@@ -60,7 +60,7 @@ impl MoreCacheVerdict {
             } else {
                 Self::LittleGain
             }
-        } else if sums[SumKind::Recomputations] >= RECOMPUTATIONS_MIN {
+        } else if sums[SavingsCounterKind::Recomputations] >= RECOMPUTATIONS_MIN {
             Self::Gain
         } else {
             Self::TooFewSamples
@@ -87,17 +87,17 @@ impl MoreCacheVerdict {
     }
 }
 
-impl MoreCache {
+impl LargerCacheEstimate {
     /// Empty without events.
     pub(super) fn all(sums: &SavingsSums) -> Vec<Self> {
-        if sums[SumKind::Stored] == 0 {
+        if sums[SavingsCounterKind::Stored] == 0 {
             return Vec::new();
         }
 
-        let prompt = sums[SumKind::Prompt];
+        let prompt = sums[SavingsCounterKind::Prompt];
         let has_hit_rate = is_routed_here(sums) && !hits::rest_on_estimates(sums);
-        let estimate = |(times, sum): (u32, SumKind)| {
-            let cached = (sums[SumKind::Cached] + sums[sum]).min(prompt);
+        let estimate = |(times, sum): (u32, SavingsCounterKind)| {
+            let cached = (sums[SavingsCounterKind::Cached] + sums[sum]).min(prompt);
             Self {
                 times,
                 saved_tokens: sums[sum],

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proto_api::v1::Causes;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CauseKind {
+pub(super) enum CacheMissCategory {
     New,
     HeldElsewhere,
     Evicted,
@@ -49,7 +49,7 @@ pub(super) enum CacheMissReason {
 }
 
 pub(super) struct ReasonText {
-    pub(super) cause: CauseKind,
+    pub(super) cause: CacheMissCategory,
     /// In JSON.
     pub(super) name: &'static str,
     /// Follows the cause's label. `None` if the label says all.
@@ -57,7 +57,7 @@ pub(super) struct ReasonText {
     pub(super) remedy: &'static str,
 }
 
-impl CauseKind {
+impl CacheMissCategory {
     pub(super) const ALL: [Self; 8] = [
         Self::New,
         Self::HeldElsewhere,
@@ -145,7 +145,7 @@ impl CacheMissReason {
     pub(super) fn text(self) -> &'static ReasonText {
         match self {
             Self::New => &ReasonText {
-                cause: CauseKind::New,
+                cause: CacheMissCategory::New,
                 name: "new",
                 detail: None,
                 remedy: "These tokens cannot be cache hits. To reduce them, put the text that \
@@ -153,14 +153,14 @@ impl CacheMissReason {
             },
 
             Self::BusyHolder => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "busy_holder",
                 detail: None,
                 remedy: "The engine with the prefix was too busy. Add engines. If --fetch is off, \
                     turn it on first, so that engines fetch prefixes from each other.",
             },
             Self::IneligibleHolder => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "ineligible_holder",
                 detail: Some("on an engine that could not take the request"),
                 remedy: "The engine with the prefix was drained, failing, or no candidate for the \
@@ -168,14 +168,14 @@ impl CacheMissReason {
                          still serves its prefixes as a P2P source.",
             },
             Self::OtherRank => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "other_rank",
                 detail: Some("on another data-parallel rank"),
                 remedy: "The engine chose the rank itself. Upgrade it if `kvatlas doctor` says so, \
                     or give each rank an address of its own.",
             },
             Self::OtherPrefill => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "other_prefill",
                 detail: Some("on another prefill or decode engine"),
                 remedy: "A prefill engine computes all that its own cache lacks. Add prefill \
@@ -184,26 +184,26 @@ impl CacheMissReason {
                     their own conversations.",
             },
             Self::NotFetched => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "not_fetched",
                 detail: Some("after a fetch that did not bring them"),
                 remedy: "`kvatlas doctor` names the P2P sources whose KV transfers fail.",
             },
             Self::SentElsewhere => &ReasonText {
-                cause: CauseKind::HeldElsewhere,
+                cause: CacheMissCategory::HeldElsewhere,
                 name: "sent_elsewhere",
                 detail: Some("estimated from where the prefix was sent"),
                 remedy: "That copy was not checked against KV events. If the engines are busy, add engines.",
             },
 
             Self::Removed => &ReasonText {
-                cause: CauseKind::Evicted,
+                cause: CacheMissCategory::Evicted,
                 name: "removed",
                 detail: None,
                 remedy: "Give the engines more cache, such as a tier in CPU memory, or add engines.",
             },
             Self::EngineEnded => &ReasonText {
-                cause: CauseKind::Evicted,
+                cause: CacheMissCategory::Evicted,
                 name: "engine_ended",
                 detail: Some("with an engine that ended, was cut off, or cleared its cache"),
                 remedy: "A larger cache would not have kept these. Restart engines less often, or \
@@ -211,20 +211,20 @@ impl CacheMissReason {
             },
 
             Self::Tools => &ReasonText {
-                cause: CauseKind::Changed,
+                cause: CacheMissCategory::Changed,
                 name: "tools",
                 detail: Some("in the tools"),
                 remedy: "Send the same tools, in the same order, with every request.",
             },
             Self::SystemText => &ReasonText {
-                cause: CauseKind::Changed,
+                cause: CacheMissCategory::Changed,
                 name: "system_text",
                 detail: Some("in the system prompt"),
                 remedy: "Move what varies, such as a date or an id, from the system prompt to the \
                          last message.",
             },
             Self::Messages => &ReasonText {
-                cause: CauseKind::Changed,
+                cause: CacheMissCategory::Changed,
                 name: "messages",
                 detail: Some("in messages or plain prompts"),
                 remedy: "Only append to a conversation, and put variable text after fixed text. \
@@ -232,7 +232,7 @@ impl CacheMissReason {
             },
 
             Self::Template => &ReasonText {
-                cause: CauseKind::Rewritten,
+                cause: CacheMissCategory::Rewritten,
                 name: "template",
                 detail: None,
                 remedy: "The same messages became other tokens, which cannot be cache hits. If an \
@@ -244,21 +244,21 @@ impl CacheMissReason {
             },
 
             Self::PromptLogprobs => &ReasonText {
-                cause: CauseKind::NotCacheable,
+                cause: CacheMissCategory::NotCacheable,
                 name: "prompt_logprobs",
                 detail: Some("for the prompt's log probabilities"),
                 remedy: "An engine skips its cache for prompt_logprobs, and for echo with log \
                     probabilities. Ask for them only where they are read.",
             },
             Self::Truncated => &ReasonText {
-                cause: CauseKind::NotCacheable,
+                cause: CacheMissCategory::NotCacheable,
                 name: "truncated",
                 detail: Some("because the prompt's beginning was cut off"),
                 remedy: "With truncate_prompt_tokens, a growing prompt begins differently each \
                          time. Let the client shorten it rarely and in large steps.",
             },
             Self::HybridState => &ReasonText {
-                cause: CauseKind::NotCacheable,
+                cause: CacheMissCategory::NotCacheable,
                 name: "hybrid_state",
                 detail: Some("for lack of a hybrid model's Mamba state or sliding window"),
                 remedy: "SGLang held these blocks, but continues only where it has also kept a state \
@@ -267,7 +267,7 @@ impl CacheMissReason {
             },
 
             Self::NotIndexed => &ReasonText {
-                cause: CauseKind::NotIndexed,
+                cause: CacheMissCategory::NotIndexed,
                 name: "not_indexed",
                 detail: Some("sent before to another engine, whose cache KVAtlas was learning"),
                 remedy: "KVAtlas started after that engine, or has missed some of its KV events. \
@@ -275,20 +275,20 @@ impl CacheMissReason {
             },
 
             Self::Learning => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "learning",
                 detail: Some("sent before, while KVAtlas was learning the engine's cache"),
                 remedy: "Only a complete index tells an eviction from other misses. `kvatlas doctor` \
                     says how far the learning is, and what holds it up.",
             },
             Self::NotCompared => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "not_compared",
                 detail: Some("in prompts that were not compared"),
                 remedy: "These requests were routed by load alone, or by an older picker.",
             },
             Self::NoEvents => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "no_events",
                 detail: Some("sent before, but not checked against KV events"),
                 remedy: "Only exact KV events and the model's tokenizer tell an eviction from \
@@ -297,28 +297,28 @@ impl CacheMissReason {
                          missing tokenizer.",
             },
             Self::SeveralPrompts => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "several_prompts",
                 detail: Some("in the later prompts of a completion"),
                 remedy: "vLLM reports only the first prompt's hit, so these may have been cached. \
                     Send one prompt in each request.",
             },
             Self::MissedHit => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "missed_hit",
                 detail: Some("although the engine's events listed them"),
                 remedy: "`kvatlas doctor` says whether the engines render prompts differently, or \
                     events are lost. A full cache may also evict a prefix while its request waits.",
             },
             Self::NoEvidence => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "no_evidence",
                 detail: Some("sent before, but not known to be evicted"),
                 remedy: "This is usual for requests that arrive together, and for a while after a \
                     scorer or an engine has restarted.",
             },
             Self::NotReused => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "not_reused",
                 detail: Some("sent before and not reused, according to the engines' metrics"),
                 remedy: "The engines have most likely evicted them: give the engines more cache, or \
@@ -326,7 +326,7 @@ impl CacheMissReason {
                     without prefix caching look the same.",
             },
             Self::AmongOthers => &ReasonText {
-                cause: CauseKind::Unexplained,
+                cause: CacheMissCategory::Unexplained,
                 name: "among_others",
                 detail: Some("sent before, and perhaps not reused"),
                 remedy: "The engines' metrics also count other requests, which may have had these \
@@ -339,11 +339,11 @@ impl CacheMissReason {
 
 /// The causes of one request as lines of text, the largest first.
 pub fn causes_in_words(causes: &Causes) -> Vec<String> {
-    let mut kinds = CauseKind::ALL.to_vec();
+    let mut kinds = CacheMissCategory::ALL.to_vec();
     kinds.retain(|kind| kind.tokens_in(causes) > 0);
     kinds.sort_by_key(|kind| Reverse(kind.tokens_in(causes)));
 
-    let line = |kind: CauseKind| {
+    let line = |kind: CacheMissCategory| {
         let mut line = format!(
             "{} tokens computed: {}",
             kind.tokens_in(causes),
@@ -357,8 +357,8 @@ pub fn causes_in_words(causes: &Causes) -> Vec<String> {
     kinds.into_iter().map(line).collect()
 }
 
-fn details_of(kind: CauseKind, causes: &Causes) -> Vec<String> {
-    if let (CauseKind::Changed, Some(part)) = (kind, &causes.changed_at) {
+fn details_of(kind: CacheMissCategory, causes: &Causes) -> Vec<String> {
+    if let (CacheMissCategory::Changed, Some(part)) = (kind, &causes.changed_at) {
         return vec![format!("at {part}")];
     }
 
@@ -368,7 +368,7 @@ fn details_of(kind: CauseKind, causes: &Causes) -> Vec<String> {
         .filter(|text| causes.reasons.iter().any(|name| name == text.name))
         .filter_map(|text| text.detail.map(str::to_owned))
         .collect();
-    if let (CauseKind::Evicted, Some(unused_ms)) = (kind, causes.unused_ms) {
+    if let (CacheMissCategory::Evicted, Some(unused_ms)) = (kind, causes.unused_ms) {
         let unused = span(Duration::from_millis(unused_ms.into()));
         details.push(format!("last used {unused} before"));
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use proto_api::v1::{Causes, Decision};
 
-use super::reasons::CauseKind;
+use super::reasons::CacheMissCategory;
 
 /// The most names of one cause and attribute while requests are added. Beyond that, the smaller half
 /// is dropped.
@@ -28,11 +28,11 @@ type TokensByName = HashMap<Box<str>, u64>;
 
 /// Has a table for each cause and attribute.
 #[derive(Debug, Default)]
-pub(super) struct TokensByRequester([TokensByName; CauseKind::ALL.len() * ATTRIBUTES]);
+pub(super) struct TokensByRequester([TokensByName; CacheMissCategory::ALL.len() * ATTRIBUTES]);
 
 /// One entry of [`TokensByRequester`], in the compact form in which the last hour is stored.
 #[derive(Debug)]
-pub(super) struct StoredRequester {
+pub(super) struct RequesterTokensEntry {
     table: usize,
     name: Box<str>,
     tokens: u64,
@@ -46,7 +46,7 @@ impl TokensByRequester {
             (RequesterKind::Conversation, &decision.conversation),
         ];
 
-        for cause in CauseKind::ALL {
+        for cause in CacheMissCategory::ALL {
             let tokens = cause.tokens_in(causes);
             for (attribute, name) in names {
                 if tokens > 0
@@ -68,7 +68,7 @@ impl TokensByRequester {
         }
     }
 
-    pub(super) fn merge_stored(&mut self, stored: &[StoredRequester]) {
+    pub(super) fn merge_stored(&mut self, stored: &[RequesterTokensEntry]) {
         for requester in stored {
             let table = &mut self.0[requester.table];
             add(table, &requester.name, requester.tokens);
@@ -76,11 +76,11 @@ impl TokensByRequester {
     }
 
     /// Keeps the `count` largest names of each cause and attribute.
-    pub(super) fn into_stored(self, count: usize) -> Arc<[StoredRequester]> {
+    pub(super) fn into_stored(self, count: usize) -> Arc<[RequesterTokensEntry]> {
         let mut stored = Vec::new();
         for (table, tokens_by_name) in self.0.iter().enumerate() {
             for (name, tokens) in largest(tokens_by_name, count) {
-                stored.push(StoredRequester {
+                stored.push(RequesterTokensEntry {
                     table,
                     name: name.into(),
                     tokens,
@@ -93,7 +93,7 @@ impl TokensByRequester {
     /// At most `count` names with their tokens, the largest first.
     pub(super) fn largest(
         &self,
-        cause: CauseKind,
+        cause: CacheMissCategory,
         attribute: RequesterKind,
         count: usize,
     ) -> Vec<(&str, u64)> {
@@ -101,7 +101,7 @@ impl TokensByRequester {
     }
 }
 
-fn table_index(cause: CauseKind, attribute: RequesterKind) -> usize {
+fn table_index(cause: CacheMissCategory, attribute: RequesterKind) -> usize {
     cause as usize * ATTRIBUTES + attribute as usize
 }
 
@@ -154,7 +154,7 @@ mod tests {
             }
         }
 
-        let tenants = requesters.largest(CauseKind::New, RequesterKind::Tenant, usize::MAX);
+        let tenants = requesters.largest(CacheMissCategory::New, RequesterKind::Tenant, usize::MAX);
         assert!(tenants.len() <= NAMES_MAX);
         assert_eq!(tenants[0], ("large", 100 * NAMES_MAX as u64));
         assert_eq!(requesters.into_stored(4).len(), 4);

@@ -23,13 +23,13 @@ const EVENTS_DELAY_MS: u32 = 2_000;
 
 /// The checkpoints of the prompts that engines have computed. The older half is dropped at once.
 #[derive(Debug, Default)]
-pub(crate) struct SentPrompts {
+pub(crate) struct SentPrefixHistory {
     /// The newer one first.
-    generations: [CheckpointGeneration; 2],
+    generations: [PrefixHistoryGeneration; 2],
 }
 
 #[derive(Debug, Default)]
-struct CheckpointGeneration {
+struct PrefixHistoryGeneration {
     began: Option<Instant>,
     prefixes: HashMap<u64, PrefixUsage>,
     /// When each text was first sent.
@@ -85,7 +85,7 @@ pub(super) struct SentPrefixMatch<'a> {
     tokens: Vec<u32>,
 }
 
-impl SentPrompts {
+impl SentPrefixHistory {
     /// How far back prompts are known. An older one counts as new.
     pub(crate) fn remembered(&self, now: Instant) -> Duration {
         let generations = self.generations.iter();
@@ -216,7 +216,7 @@ impl SentPrompts {
     }
 
     /// The newer generation. When it is full, it becomes the older one.
-    fn writable_generation(&mut self, now: Instant) -> &mut CheckpointGeneration {
+    fn writable_generation(&mut self, now: Instant) -> &mut PrefixHistoryGeneration {
         let [newer, older] = &mut self.generations;
         if newer.prefixes.len().max(newer.texts.len()) >= CHECKPOINTS_MAX {
             mem::swap(newer, older);

@@ -1,7 +1,7 @@
 //! Computes the ratios in the savings report, and says when a sum is large enough to draw
 //! conclusions from.
 
-use super::tally::{SavingsSums, SumKind};
+use super::tally::{SavingsCounterKind, SavingsSums};
 
 /// With fewer requests, a few conversations decide every share.
 pub(super) const REQUESTS_MIN: u64 = 30;
@@ -9,7 +9,7 @@ pub(super) const REQUESTS_MIN: u64 = 30;
 /// Whether the reported requests can account for the avoidable tokens that events show. The sample
 /// may err a little, so only twice as many tokens prove another router.
 pub(super) fn is_routed_here(sums: &SavingsSums) -> bool {
-    let avoidable = sums[SumKind::Within8] + sums[SumKind::StoredElsewhere];
+    let avoidable = sums[SavingsCounterKind::Within8] + sums[SavingsCounterKind::StoredElsewhere];
     avoidable / 2 <= sums.compared()
 }
 

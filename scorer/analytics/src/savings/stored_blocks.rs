@@ -17,11 +17,11 @@ use proto_model::processor::prefetch;
 use proto_model::{BlockKey, Delta, Holder, Medium, MediumSet, PublisherStatus, Source};
 
 use super::decode_engines::DecodeEngines;
-use super::evicted::{EvictedBlocks, EvictedByModel, ModelSlot};
+use super::evicted::{EvictedBlockSample, EvictedByModel, ModelSlot};
 use super::more_cache::TIMES;
 use super::repairs::{IndexRepairFlags, RepairDetector};
 use super::replay::ReplayDetector;
-use super::tally::{PendingSums, SavingsTally, SumKind};
+use super::tally::{PendingSums, SavingsCounterKind, SavingsTally};
 use crate::observed_index::{IndexView, ObservedIndex};
 use crate::seen_blocks::SeenBlocks;
 
@@ -44,7 +44,7 @@ pub struct ComputedBlockCounter {
 
 #[derive(Debug, Default)]
 struct BlockCounterState {
-    streams: HashMap<Holder, HolderEventStream>,
+    streams: HashMap<Holder, HolderEventTracker>,
     evicted: EvictedByModel,
     decode_engines: DecodeEngines,
     repairs: RepairDetector,
@@ -53,9 +53,9 @@ struct BlockCounterState {
 
 /// The events of one holder.
 #[derive(Debug, Default)]
-struct HolderEventStream {
+struct HolderEventTracker {
     /// `None` until the publisher has announced a key space.
-    model: Option<StreamModel>,
+    model: Option<HolderModel>,
     /// The most blocks that the engine held at an eviction.
     capacity: u64,
     /// The capacity was measured while the index listed only blocks that exist.
@@ -66,14 +66,14 @@ struct HolderEventStream {
 }
 
 #[derive(Debug)]
-struct StreamModel {
+struct HolderModel {
     name: Arc<str>,
     block_size: u32,
     slot: ModelSlot,
 }
 
 /// The deltas of one batch of a publisher's messages.
-struct PublisherDeltaBatch<'a> {
+struct DeltaBatchMetadata<'a> {
     /// The batch's last delta. Routes have none.
     status: Option<&'a PublisherStatus>,
     applied_at_ms: u64,
@@ -103,7 +103,7 @@ enum GpuBlockOrigin {
 
 /// Stored blocks that had been evicted, estimated from the sample.
 #[derive(Default)]
-struct RecomputedBlocks {
+struct RecomputedBlockEstimate {
     /// The stored blocks that are in the sample.
     sampled: u64,
     /// The blocks that each of the [`TIMES`] larger caches would have kept.
@@ -130,7 +130,7 @@ impl ComputedBlockCounter {
                 Some(Delta::Status(status)) => Some(status),
                 _ => None,
             };
-            let mut batch = PublisherDeltaBatch {
+            let mut batch = DeltaBatchMetadata {
                 status,
                 applied_at_ms,
                 now,
@@ -175,7 +175,7 @@ impl ComputedBlockCounter {
         index: &impl ObservedIndex,
         delta: &Delta,
         next: Option<&Delta>,
-        batch: &mut PublisherDeltaBatch<'_>,
+        batch: &mut DeltaBatchMetadata<'_>,
     ) {
         let view = index.view();
         let mut stored = None;
@@ -262,15 +262,15 @@ impl BlockCounterState {
         &mut self,
         holder: Holder,
         view: &impl IndexView,
-    ) -> Option<&mut HolderEventStream> {
+    ) -> Option<&mut HolderEventTracker> {
         let stream = match self.streams.entry(holder) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if !view.is_confirmed(holder) => return None,
             Entry::Vacant(of_snapshot) => {
                 let held = view.held_by(holder);
-                of_snapshot.insert(HolderEventStream {
+                of_snapshot.insert(HolderEventTracker {
                     has_slower_tiers: held.iter().sum::<u64>() > held[Medium::Gpu as usize],
-                    ..HolderEventStream::default()
+                    ..HolderEventTracker::default()
                 })
             }
         };
@@ -280,7 +280,7 @@ impl BlockCounterState {
         {
             let slot = self.evicted.acquire(&space.model);
             let name = self.evicted.name(slot);
-            stream.model = Some(StreamModel {
+            stream.model = Some(HolderModel {
                 name: name.unwrap_or_else(|| space.model.as_str().into()),
                 block_size: space.block_size,
                 slot,
@@ -304,9 +304,9 @@ impl BlockCounterState {
         holder: Holder,
         medium: Medium,
         keys: &[BlockKey],
-        batch: &PublisherDeltaBatch<'_>,
+        batch: &DeltaBatchMetadata<'_>,
     ) {
-        let Some(HolderEventStream {
+        let Some(HolderEventTracker {
             model: Some(model),
             capacity,
             is_capacity_sure,
@@ -327,7 +327,7 @@ impl BlockCounterState {
             if !evicted.samples(*key) {
                 continue;
             }
-            let copies = BlockLocations::of(view, holder, *key);
+            let copies = OwnAndRemoteMedia::of(view, holder, *key);
             if !copies.own.without(medium).is_empty() {
                 continue;
             }
@@ -349,11 +349,11 @@ impl BlockCounterState {
         &mut self,
         view: &impl IndexView,
         blocks: &NewBlocks<'_>,
-        batch: &mut PublisherDeltaBatch<'_>,
+        batch: &mut DeltaBatchMetadata<'_>,
         tally: &SavingsTally,
     ) {
         let Some(status) = batch.status else { return };
-        let Some(HolderEventStream {
+        let Some(HolderEventTracker {
             model: Some(model),
             replay,
             ..
@@ -380,12 +380,12 @@ impl BlockCounterState {
         let tokens = |blocks: f64| (blocks * share * f64::from(model.block_size) + 0.5) as u64;
         let [computed, elsewhere, _loaded] = blocks.count_by_origin(view);
         let sums = self.pending.of(&model.name, tally, batch.now);
-        sums[SumKind::Stored] += tokens((computed + elsewhere) as f64);
-        sums[SumKind::StoredElsewhere] += tokens(elsewhere as f64);
-        sums[SumKind::SampledBlocks] += recomputed.sampled;
-        sums[SumKind::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
-        sums[SumKind::Recomputations] += u64::from(recomputed.within != [0; _]);
-        sums[SumKind::EvictedTokenSeconds] += tokens(recomputed.seconds);
+        sums[SavingsCounterKind::Stored] += tokens((computed + elsewhere) as f64);
+        sums[SavingsCounterKind::StoredElsewhere] += tokens(elsewhere as f64);
+        sums[SavingsCounterKind::SampledBlocks] += recomputed.sampled;
+        sums[SavingsCounterKind::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
+        sums[SavingsCounterKind::Recomputations] += u64::from(recomputed.within != [0; _]);
+        sums[SavingsCounterKind::EvictedTokenSeconds] += tokens(recomputed.seconds);
         for ((_, sum), blocks) in TIMES.iter().zip(recomputed.within) {
             sums[*sum] += tokens(blocks as f64);
         }
@@ -405,7 +405,7 @@ fn last_copies<'a>(
     }
 
     let is_last = |key: &BlockKey| {
-        BlockLocations::of(view, holder, *key)
+        OwnAndRemoteMedia::of(view, holder, *key)
             .own
             .without(medium)
             .is_empty()
@@ -450,8 +450,8 @@ impl NewBlocks<'_> {
     }
 
     /// Removes the blocks from the evicted ones.
-    fn take_from(&self, evicted: &mut EvictedBlocks, now: Instant) -> RecomputedBlocks {
-        let mut recomputed = RecomputedBlocks::default();
+    fn take_from(&self, evicted: &mut EvictedBlockSample, now: Instant) -> RecomputedBlockEstimate {
+        let mut recomputed = RecomputedBlockEstimate::default();
         for key in self.keys {
             if !evicted.samples(*key) {
                 continue;
@@ -470,7 +470,7 @@ impl NewBlocks<'_> {
 
     /// The number of blocks of each [`GpuBlockOrigin`].
     fn count_by_origin(&self, view: &impl IndexView) -> [usize; 3] {
-        let origin = |key: BlockKey| BlockLocations::of(view, self.holder, key).origin();
+        let origin = |key: BlockKey| OwnAndRemoteMedia::of(view, self.holder, key).origin();
         let mut blocks = [0; 3];
         let mut previous = None;
 
@@ -493,12 +493,12 @@ impl NewBlocks<'_> {
 }
 
 /// The media on which one holder has a block, and those on which other engines have it.
-struct BlockLocations {
+struct OwnAndRemoteMedia {
     own: MediumSet,
     elsewhere: MediumSet,
 }
 
-impl BlockLocations {
+impl OwnAndRemoteMedia {
     fn of(view: &impl IndexView, holder: Holder, key: BlockKey) -> Self {
         let mut own = MediumSet::EMPTY;
         let mut elsewhere = 0;

@@ -8,9 +8,9 @@ use std::{array, mem};
 
 use parking_lot::Mutex;
 
-use super::reasons::{CacheMissReason, CauseKind};
-use super::requesters::{StoredRequester, TokensByRequester};
-use crate::counters::{CounterSums, EngineCounterIncrease, PromptTokenCounts};
+use super::reasons::{CacheMissCategory, CacheMissReason};
+use super::requesters::{RequesterTokensEntry, TokensByRequester};
+use crate::counters::{CountedAndRoutedSums, EngineCounterIncrease, PromptTokenCounts};
 
 /// The most models with sums of their own in one hour. Further models are summed under [`OTHERS`].
 pub(super) const MODELS_MAX: usize = 64;
@@ -29,11 +29,11 @@ const STORED_NAMES: usize = 64;
 const STORED_NAMES_OF_MODEL_MIN: usize = 2;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum SumKind {
+pub(super) enum SavingsCounterKind {
     Requests,
     Prompt,
     Cached,
-    /// The parts of those two sums, by their [`Basis`](super::Basis).
+    /// The parts of those two sums, by their [`HitCountBasis`](super::HitCountBasis).
     ReportedPrompt,
     ReportedCached,
     PredictedPrompt,
@@ -44,7 +44,7 @@ pub(super) enum SumKind {
     CounterRequests,
     CounterPrompt,
     CounterCached,
-    /// The routed requests that those counters cover, as in [`CounterSums`](crate::counters::CounterSums).
+    /// The routed requests that those counters cover, as in [`CountedAndRoutedSums`](crate::counters::CountedAndRoutedSums).
     CoveredRequests,
     CoveredKnownPrompt,
     CoveredKnownCached,
@@ -69,9 +69,9 @@ pub(super) enum SumKind {
     EvictedTokenSeconds,
 }
 
-const SUMS: usize = SumKind::EvictedTokenSeconds as usize + 1;
+const SUMS: usize = SavingsCounterKind::EvictedTokenSeconds as usize + 1;
 
-/// Each [`SumKind`], and then the computed tokens of each [`CacheMissReason`].
+/// Each [`SavingsCounterKind`], and then the computed tokens of each [`CacheMissReason`].
 type Values = [u64; SUMS + CacheMissReason::ALL.len()];
 
 #[derive(Debug)]
@@ -92,16 +92,16 @@ impl Default for SavingsSums {
     }
 }
 
-impl Index<SumKind> for SavingsSums {
+impl Index<SavingsCounterKind> for SavingsSums {
     type Output = u64;
 
-    fn index(&self, sum: SumKind) -> &u64 {
+    fn index(&self, sum: SavingsCounterKind) -> &u64 {
         &self.values[sum as usize]
     }
 }
 
-impl IndexMut<SumKind> for SavingsSums {
-    fn index_mut(&mut self, sum: SumKind) -> &mut u64 {
+impl IndexMut<SavingsCounterKind> for SavingsSums {
+    fn index_mut(&mut self, sum: SavingsCounterKind) -> &mut u64 {
         &mut self.values[sum as usize]
     }
 }
@@ -122,7 +122,7 @@ impl IndexMut<CacheMissReason> for SavingsSums {
 
 impl SavingsSums {
     pub(super) fn computed(&self) -> u64 {
-        self[SumKind::Prompt] - self[SumKind::Cached]
+        self[SavingsCounterKind::Prompt] - self[SavingsCounterKind::Cached]
     }
 
     /// The computed tokens of the requests that were routed by their prefix.
@@ -130,7 +130,7 @@ impl SavingsSums {
         self.computed() - self[CacheMissReason::NotCompared]
     }
 
-    pub(super) fn of_cause(&self, kind: CauseKind) -> u64 {
+    pub(super) fn of_cause(&self, kind: CacheMissCategory) -> u64 {
         kind.reasons().map(|reason| self[reason]).sum()
     }
 
@@ -178,13 +178,13 @@ struct TallyTimeBucket {
     began: Instant,
     totals_before: Values,
     /// Empty until the next step begins.
-    requesters: Arc<[StoredRequester]>,
+    requesters: Arc<[RequesterTokensEntry]>,
 }
 
 /// A model's sums of a period, before the requesters of its finished steps are merged into them.
 struct UnmergedSums {
     sums: SavingsSums,
-    finished_steps: Vec<Arc<[StoredRequester]>>,
+    finished_steps: Vec<Arc<[RequesterTokensEntry]>>,
 }
 
 impl Default for SavingsTally {
@@ -213,7 +213,7 @@ impl SavingsTally {
     pub(crate) fn add_gains(&self, gains: &[EngineCounterIncrease], now: Instant) {
         for gain in gains {
             if gain.counts_hits && gain.tokens != PromptTokenCounts::default() {
-                let counters = CounterSums::of_gain(gain);
+                let counters = CountedAndRoutedSums::of_gain(gain);
                 self.add(&gain.model, now, |sums| sums.add_counters(counters));
             }
         }

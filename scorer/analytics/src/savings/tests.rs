@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use scorer_index::PrefixIndex;
 
-use super::evicted::EvictedBlocks;
+use super::evicted::EvictedBlockSample;
 use super::more_cache::TIMES;
 use super::*;
 use crate::{
@@ -354,9 +354,9 @@ fn hits_are_split_into_reported_predicted_and_estimated() {
     assert_eq!(
         parts,
         [
-            (Basis::Reported, 0),
-            (Basis::Predicted, 256),
-            (Basis::Estimated, 256)
+            (HitCountBasis::Reported, 0),
+            (HitCountBasis::Predicted, 256),
+            (HitCountBasis::Estimated, 256)
         ]
     );
     assert_eq!(mixed.caveats, [HITS_ARE_ESTIMATED, TOO_FEW_REQUESTS]);
@@ -426,7 +426,7 @@ fn estimated_hits_missing_from_engine_counters_count_as_not_reused() {
 
     assert_eq!(savings.hit_rate, Some(0.125));
     assert!(
-        matches!(&savings.hits[..], [only] if only.from_metrics && only.basis == Basis::Reported)
+        matches!(&savings.hits[..], [only] if only.from_metrics && only.basis == HitCountBasis::Reported)
     );
     assert!(savings.caveats.is_empty());
     assert_eq!(tokens_of_reason(&savings, "not_reused"), 40 * 384);
@@ -453,7 +453,7 @@ fn misses_possibly_from_other_clients_are_not_blamed_on_the_caches() {
     let savings = savings_without_events("a", gain(80, 40 * 512));
 
     assert_eq!(savings.hit_rate, Some(0.25));
-    assert_eq!(savings.hits[0].basis, Basis::Estimated);
+    assert_eq!(savings.hits[0].basis, HitCountBasis::Estimated);
     assert_eq!(tokens_of_reason(&savings, "not_reused"), 0);
     assert_eq!(tokens_of_reason(&savings, "among_others"), 40 * 256);
     assert!(notes_of(&savings).contains("also serve other clients"));
@@ -523,12 +523,12 @@ fn eviction_remedy_agrees_with_the_outlook_for_more_cache() {
 
     for ([sampled, unsampled, recomputed, evicted], outlook, remedy) in table {
         let mut sums = SavingsSums::default();
-        sums[SumKind::Stored] = 16 * (sampled + unsampled);
-        sums[SumKind::Prompt] = sums[SumKind::Stored];
-        sums[SumKind::SampledBlocks] = sampled;
-        sums[SumKind::UnsampledBlocks] = unsampled;
-        sums[SumKind::Recomputations] = recomputed;
-        sums[SumKind::Within8] = 16 * recomputed;
+        sums[SavingsCounterKind::Stored] = 16 * (sampled + unsampled);
+        sums[SavingsCounterKind::Prompt] = sums[SavingsCounterKind::Stored];
+        sums[SavingsCounterKind::SampledBlocks] = sampled;
+        sums[SavingsCounterKind::UnsampledBlocks] = unsampled;
+        sums[SavingsCounterKind::Recomputations] = recomputed;
+        sums[SavingsCounterKind::Within8] = 16 * recomputed;
         sums[CacheMissReason::Removed] = 16 * evicted;
 
         let savings = ModelSavings::new(None, &sums, HOUR, false);
@@ -597,7 +597,7 @@ fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
     let tokens = Vec::from_iter(fleet.causes.iter().map(|cause| cause.tokens));
     assert_eq!(
         (fleet.requests, tokens.len()),
-        (2_000, CauseKind::ALL.len())
+        (2_000, CacheMissCategory::ALL.len())
     );
     assert_eq!(
         tokens.iter().sum::<u64>(),
@@ -608,7 +608,7 @@ fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
 
 #[test]
 fn miss_causes_are_split_by_key_tenant_and_conversation_per_period() {
-    let mut seen_blocks = SentPrompts::default();
+    let mut seen_blocks = SentPrefixHistory::default();
     let tally = SavingsTally::default();
     let began = Instant::now();
     for (minute, words, key, conversation) in [
@@ -674,14 +674,16 @@ fn savings_tally_covers_only_the_requested_period() {
     let (tally, began) = (SavingsTally::default(), Instant::now());
     let minute = |number: u32| began + HOUR / 60 * number;
     for number in 0..500 {
-        tally.add("m", minute(number), |sums| sums[SumKind::Requests] += 1);
+        tally.add("m", minute(number), |sums| {
+            sums[SavingsCounterKind::Requests] += 1
+        });
     }
 
     let requests = |period, now| {
         tally
             .last(period, minute(now))
             .first()
-            .map(|it| it.1[SumKind::Requests])
+            .map(|it| it.1[SavingsCounterKind::Requests])
     };
     assert_eq!(requests(HOUR, 500), Some(60));
     assert_eq!(requests(HOUR / 12, 500), Some(5));
@@ -692,7 +694,8 @@ fn savings_tally_covers_only_the_requested_period() {
 fn idle_model_frees_its_tally_slot_and_stays_in_the_totals() {
     let tally = SavingsTally::default();
     let began = Instant::now();
-    let count = |model: &str, now| tally.add(model, now, |sums| sums[SumKind::Requests] += 1);
+    let count =
+        |model: &str, now| tally.add(model, now, |sums| sums[SavingsCounterKind::Requests] += 1);
     let names = |now| Vec::from_iter(tally.last(HOUR, now).into_iter().map(|(name, _)| name));
     for model in 0..tally::MODELS_MAX {
         count(&model.to_string(), began);
@@ -712,7 +715,7 @@ fn idle_model_frees_its_tally_slot_and_stays_in_the_totals() {
     assert!(names(later).contains(&"new".to_owned()));
     assert!(!names(later).contains(&"newer".to_owned()));
     let requests = 2 * tally::MODELS_MAX as u64 + 2;
-    assert_eq!(tally.total()[SumKind::Requests], requests);
+    assert_eq!(tally.total()[SavingsCounterKind::Requests], requests);
 }
 
 #[test]
@@ -720,7 +723,7 @@ fn eviction_sample_predicts_the_hits_of_larger_caches() {
     // Of prompts of 100 blocks, the caches hold 400: too many for the densest sample.
     const PROMPTS: usize = 400;
     let (mut random, now) = (SmallRng::seed_from_u64(1), Instant::now());
-    let mut evicted = EvictedBlocks::default();
+    let mut evicted = EvictedBlockSample::default();
     evicted.resize(0, 100 * PROMPTS as u64);
     assert_eq!(evicted.weight(), 32);
 
@@ -891,7 +894,12 @@ impl Engines {
         for (_, model) in self.1.tally.last(HOUR, Instant::now()) {
             sums.merge(&model);
         }
-        [SumKind::Stored, SumKind::StoredElsewhere, SumKind::Within2].map(|sum| sums[sum] / 16)
+        [
+            SavingsCounterKind::Stored,
+            SavingsCounterKind::StoredElsewhere,
+            SavingsCounterKind::Within2,
+        ]
+        .map(|sum| sums[sum] / 16)
     }
 
     /// Messages up to `next`, the last of them `age_ms` old.

@@ -3,7 +3,7 @@
 use super::hits;
 use super::reasons::CacheMissReason;
 use super::shares::{REQUESTS_MIN, share};
-use super::tally::{SavingsSums, SumKind};
+use super::tally::{SavingsCounterKind, SavingsSums};
 
 /// Less than one in so many prompt tokens is within the error of an estimate from the text.
 const NOTABLE_PARTS: u64 = 50;
@@ -43,7 +43,11 @@ pub(super) fn more_cache_note(sums: &SavingsSums) -> String {
         return GAIN_UNKNOWN.to_owned();
     }
 
-    let best = share(sums[SumKind::Cached] + missed, sums[SumKind::Prompt]).unwrap_or(0.0);
+    let best = share(
+        sums[SavingsCounterKind::Cached] + missed,
+        sums[SavingsCounterKind::Prompt],
+    )
+    .unwrap_or(0.0);
     format!(
         "More cache could raise the hit rate to about {:.0}% at best, if the engines then reused \
          all {missed} tokens that they had been sent before.",
@@ -58,7 +62,7 @@ pub(super) fn events_note(sums: &SavingsSums, has_events: bool) -> Option<&'stat
     }
 
     let counters = sums.counters();
-    if sums[SumKind::Requests] == 0 {
+    if sums[SavingsCounterKind::Requests] == 0 {
         Some(EVENTS_FOR_OBSERVER)
     } else if !are_misses_known(sums) {
         None
@@ -73,9 +77,9 @@ pub(super) fn events_note(sums: &SavingsSums, has_events: bool) -> Option<&'stat
 
 /// Whether there are enough requests whose true hits are known, and whose prompts were compared.
 fn are_misses_known(sums: &SavingsSums) -> bool {
-    sums[SumKind::Requests] >= REQUESTS_MIN
+    sums[SavingsCounterKind::Requests] >= REQUESTS_MIN
         && !hits::rest_on_estimates(sums)
-        && sums[CacheMissReason::NotCompared] <= sums[SumKind::Prompt] / NOTABLE_PARTS
+        && sums[CacheMissReason::NotCompared] <= sums[SavingsCounterKind::Prompt] / NOTABLE_PARTS
 }
 
 /// The computed tokens that had been sent before, and for which no other cause is known.
@@ -86,8 +90,8 @@ fn sent_and_missed(sums: &SavingsSums) -> u64 {
 }
 
 fn is_notable(tokens: u64, sums: &SavingsSums) -> bool {
-    let error =
-        (sums[SumKind::Prompt] / NOTABLE_PARTS).max(PARTIAL_BLOCK_TOKENS * sums[SumKind::Requests]);
+    let error = (sums[SavingsCounterKind::Prompt] / NOTABLE_PARTS)
+        .max(PARTIAL_BLOCK_TOKENS * sums[SavingsCounterKind::Requests]);
     tokens > error
 }
 

@@ -75,7 +75,7 @@ impl Match {
 
 /// The counts of holders that drop out at the same block, stored once for all of them.
 #[derive(Debug, Clone, Copy)]
-struct MatchGroup {
+struct EqualLengthMatchGroup {
     /// Where in the list of holders the next group begins.
     end: usize,
     blocks: u32,
@@ -87,7 +87,7 @@ struct MatchGroup {
 #[derive(Debug, Clone, Copy)]
 pub struct Matches<'s> {
     holders: &'s [Holder],
-    groups: &'s [MatchGroup],
+    groups: &'s [EqualLengthMatchGroup],
     /// Matches whose fastest medium changes along the prefix.
     mixed: &'s [Match],
 }
@@ -128,7 +128,7 @@ pub(crate) struct MatchCollector {
     /// Only the first `found` are valid; the rest is spare capacity.
     holders: Vec<Holder>,
     found: usize,
-    groups: Vec<MatchGroup>,
+    groups: Vec<EqualLengthMatchGroup>,
     mixed: Vec<Match>,
     /// Whether `ties` is filled instead of `holders` and `groups`.
     pub(crate) keeps_ties: bool,
@@ -188,7 +188,7 @@ impl MatchCollector {
         let end = self.found;
         match self.groups.last_mut() {
             Some(last) if (last.blocks, last.fastest) == (blocks, fastest) => last.end = end,
-            _ => self.groups.push(MatchGroup {
+            _ => self.groups.push(EqualLengthMatchGroup {
                 end,
                 blocks,
                 fastest,

@@ -45,7 +45,7 @@ impl PageMeta {
 
 /// Which pages a new run of blocks may begin in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PageSearchMode {
+pub(crate) enum PageAllocationMode {
     /// Empty pages, and partly filled ones only if a quarter of all slots is free.
     Sparse,
     /// Like `Sparse`, but only at the start of a free group. Smaller gaps would scatter a long run.
@@ -108,7 +108,7 @@ impl Arena {
 
     /// Takes a slot, if possible the one after `after`.
     #[inline]
-    pub(crate) fn take(&mut self, after: Option<u32>, seek: PageSearchMode) -> Option<u32> {
+    pub(crate) fn take(&mut self, after: Option<u32>, seek: PageAllocationMode) -> Option<u32> {
         let next = after.and_then(|slot| slot.checked_add(1));
         if let Some(next) = next.filter(|next| self.is_free(*next)) {
             return Some(self.mark_taken(next));
@@ -117,7 +117,7 @@ impl Arena {
         let frontier = frontier(seek);
         loop {
             let slot = self.frontiers[frontier].and_then(|from| match seek {
-                PageSearchMode::Aligned => self.first_group(from),
+                PageAllocationMode::Aligned => self.first_group(from),
                 _ => self.first_free(from),
             });
             if let Some(slot) = slot {
@@ -134,14 +134,14 @@ impl Arena {
     /// The first slot of a wholly free group with which a run can continue: right after `after`, or
     /// where a new run would begin.
     #[inline]
-    pub(crate) fn next_group(&self, after: Option<u32>, seek: PageSearchMode) -> Option<u32> {
+    pub(crate) fn next_group(&self, after: Option<u32>, seek: PageAllocationMode) -> Option<u32> {
         let next = after.and_then(|slot| slot.checked_add(1));
         let Some(next) = next.filter(|next| self.is_free(*next)) else {
             let from = self.frontiers[frontier(seek)]?;
             let leaves_no_gap = |first: &u32| self.first_free(from) == Some(*first);
             return self
                 .first_group(from)
-                .filter(|first| seek != PageSearchMode::Packed || leaves_no_gap(first));
+                .filter(|first| seek != PageAllocationMode::Packed || leaves_no_gap(first));
         };
         if !(next as usize).is_multiple_of(GROUP) {
             return None;
@@ -154,13 +154,13 @@ impl Arena {
 
     /// Lets compaction continue at the start of a group.
     pub(crate) fn align_packing(&mut self) {
-        let packing = frontier(PageSearchMode::Packed);
+        let packing = frontier(PageAllocationMode::Packed);
         self.frontiers[packing] = self.frontiers[packing].and_then(|from| self.first_group(from));
     }
 
     /// Takes the group that [`Arena::next_group`] has just returned.
     #[inline]
-    pub(crate) fn take_group(&mut self, first: u32, seek: PageSearchMode) {
+    pub(crate) fn take_group(&mut self, first: u32, seek: PageAllocationMode) {
         // The gaps that a run has jumped over must not get its next blocks.
         if let Some(from) = &mut self.frontiers[frontier(seek)]
             && *from as usize / PAGE == first as usize / PAGE
@@ -314,7 +314,7 @@ impl Arena {
     }
 
     /// An empty page, or else a partly filled one that `seek` allows.
-    fn page_with_free_slots(&mut self, seek: PageSearchMode) -> Option<u32> {
+    fn page_with_free_slots(&mut self, seek: PageAllocationMode) -> Option<u32> {
         while let Some(page) = self.empty.pop() {
             let meta = &mut self.pages[page as usize];
             meta.listed = false;
@@ -324,20 +324,20 @@ impl Arena {
         }
 
         let page = match seek {
-            PageSearchMode::Sparse | PageSearchMode::Aligned
+            PageAllocationMode::Sparse | PageAllocationMode::Aligned
                 if self.free < self.present * PAGE / 4 =>
             {
                 None
             }
-            PageSearchMode::Aligned => {
+            PageAllocationMode::Aligned => {
                 self.scan_for(SCAN, |_, meta| meta.free_groups() * GROUP >= PAGE / 8)
             }
-            PageSearchMode::Sparse => {
+            PageAllocationMode::Sparse => {
                 self.scan_for(SCAN, |_, meta| usize::from(meta.free_count) >= PAGE / 8)
             }
-            PageSearchMode::Packed => None,
-            PageSearchMode::Any if self.free == 0 => None,
-            PageSearchMode::Any => self
+            PageAllocationMode::Packed => None,
+            PageAllocationMode::Any if self.free == 0 => None,
+            PageAllocationMode::Any => self
                 .pages
                 .iter()
                 .position(|meta| meta.state == PageState::Open && meta.free_count > 0),
@@ -414,8 +414,8 @@ impl Arena {
 
 /// The index into `frontiers`. Compaction has a frontier of its own.
 #[inline]
-fn frontier(seek: PageSearchMode) -> usize {
-    usize::from(seek == PageSearchMode::Packed)
+fn frontier(seek: PageAllocationMode) -> usize {
+    usize::from(seek == PageAllocationMode::Packed)
 }
 
 /// The first bit of every group that has all its bits.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto_model::{BlockKey, Medium};
 
 use super::Writer;
-use super::arena::PageSearchMode;
+use super::arena::PageAllocationMode;
 use super::groups::BlockRun;
 use crate::intern::HolderSetEdit;
 use crate::lanes;
@@ -35,7 +35,7 @@ impl Writer {
         hash: KeyHash,
         edit: HolderSetEdit,
         after: Option<u32>,
-        seek: PageSearchMode,
+        seek: PageAllocationMode,
     ) -> Option<u32> {
         let set = self.sets.edit(&self.root, HolderSetId::EMPTY, edit).ok()?;
         if !self.reserve_entry(hash.sub) {
@@ -128,7 +128,11 @@ impl Writer {
 
     /// Takes a slot, in a new page if necessary and possible.
     #[inline]
-    pub(super) fn take_slot(&mut self, after: Option<u32>, seek: PageSearchMode) -> Option<u32> {
+    pub(super) fn take_slot(
+        &mut self,
+        after: Option<u32>,
+        seek: PageAllocationMode,
+    ) -> Option<u32> {
         if let Some(slot) = self.arena.take(after, seek) {
             return Some(slot);
         }
@@ -147,7 +151,7 @@ impl Writer {
         }
 
         // Without a new page, any free slot will do.
-        self.arena.take(None, PageSearchMode::Any)
+        self.arena.take(None, PageAllocationMode::Any)
     }
 
     /// Grows a sub-table if needed. Returns whether it can take one more entry.

@@ -5,11 +5,11 @@
 
 use proto_model::{BlockKey, Medium};
 
-use super::arena::PageSearchMode;
+use super::arena::PageAllocationMode;
 use super::groups::BlockRun;
 use super::prefetch::Prefetcher;
 use super::{CHUNK, Writer};
-use crate::intern::{HolderSetEdit, SetsFull};
+use crate::intern::{HolderSetEdit, HolderSetMemoryFull};
 use crate::lanes::HolderSetId;
 use crate::page::GROUP;
 
@@ -18,7 +18,7 @@ const LONG_RUN: usize = 64;
 
 /// The last change of a set.
 #[derive(Debug, Default)]
-pub(super) struct SetChange {
+pub(super) struct LastHolderSetChange {
     /// The set before the change, and the set after it.
     known: Option<(HolderSetId, HolderSetId)>,
     /// The changed blocks, whose references are still counted at the set before.
@@ -37,7 +37,7 @@ impl Writer {
             let chunk_end = keys.len().min(index + CHUNK);
             self.maintain_for_store(chunk_end - index);
 
-            let mut change = SetChange::default();
+            let mut change = LastHolderSetChange::default();
             let mut stored = 0;
             while index < chunk_end {
                 // The keys after a new block are probably new too, and are added eight at a time.
@@ -99,7 +99,7 @@ impl Writer {
             let chunk_end = keys.len().min(index + CHUNK);
             self.maintain(chunk_end - index, chunk_end - index);
 
-            let mut change = SetChange::default();
+            let mut change = LastHolderSetChange::default();
             let mut removed = 0;
             while index < chunk_end {
                 let adjacent = self
@@ -128,7 +128,12 @@ impl Writer {
 
     /// Adds the membership to existing blocks. Returns how many did not have it yet.
     #[inline]
-    fn join(&mut self, run: BlockRun, edit: HolderSetEdit, change: &mut SetChange) -> i64 {
+    fn join(
+        &mut self,
+        run: BlockRun,
+        edit: HolderSetEdit,
+        change: &mut LastHolderSetChange,
+    ) -> i64 {
         let before = self.set_at(run.first);
         let Ok(after) = self.edited(before, edit, change) else {
             self.refuse(run.blocks.into());
@@ -150,7 +155,7 @@ impl Writer {
         &mut self,
         run: BlockRun,
         edit: HolderSetEdit,
-        change: &mut SetChange,
+        change: &mut LastHolderSetChange,
         keys: &[BlockKey],
     ) -> i64 {
         let (before, _) = self.run_at(run.first, run.blocks as usize);
@@ -180,8 +185,8 @@ impl Writer {
         &mut self,
         before: HolderSetId,
         edit: HolderSetEdit,
-        change: &mut SetChange,
-    ) -> Result<HolderSetId, SetsFull> {
+        change: &mut LastHolderSetChange,
+    ) -> Result<HolderSetId, HolderSetMemoryFull> {
         if let Some((known_before, after)) = change.known
             && known_before == before
         {
@@ -195,7 +200,7 @@ impl Writer {
     }
 
     /// Moves the blocks' references from the set before to the set after.
-    fn move_references(&mut self, change: &mut SetChange) {
+    fn move_references(&mut self, change: &mut LastHolderSetChange) {
         let blocks = std::mem::take(&mut change.blocks);
         if let Some((before, after)) = change.known.take()
             && blocks > 0
@@ -212,10 +217,10 @@ impl Writer {
 }
 
 /// Where a new run of this many keys may begin.
-fn seek(keys: usize) -> PageSearchMode {
+fn seek(keys: usize) -> PageAllocationMode {
     if keys < LONG_RUN {
-        PageSearchMode::Sparse
+        PageAllocationMode::Sparse
     } else {
-        PageSearchMode::Aligned
+        PageAllocationMode::Aligned
     }
 }

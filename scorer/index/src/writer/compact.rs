@@ -2,7 +2,7 @@
 
 use proto_model::BlockKey;
 
-use super::arena::PageSearchMode;
+use super::arena::PageAllocationMode;
 use super::groups::BlockRun;
 use super::{CHUNK, Writer};
 use crate::lanes::HolderSetId;
@@ -99,7 +99,7 @@ impl Writer {
         hashes: &[KeyHash; GROUP],
         after: Option<u32>,
     ) -> Option<u32> {
-        let to = self.arena.next_group(after, PageSearchMode::Packed)?;
+        let to = self.arena.next_group(after, PageAllocationMode::Packed)?;
         let entries = hashes.iter().zip(from..);
         let mut positions = [0; GROUP];
         for (position, (hash, slot)) in positions.iter_mut().zip(entries) {
@@ -113,7 +113,7 @@ impl Writer {
         let (target, target_offset) = self.root.page(to).ok()?;
         target.put_keys(target_offset, &keys, &self.root.checksum);
         target.put_group(target_offset, set);
-        self.arena.take_group(to, PageSearchMode::Packed);
+        self.arena.take_group(to, PageAllocationMode::Packed);
 
         for ((hash, position), slot) in hashes.iter().zip(positions).zip(to..) {
             self.root.table[hash.sub].set_slot(position, slot);
@@ -143,7 +143,7 @@ impl Writer {
         let set = page.set(offset);
         let position = self.root.table[hash.sub].find(hash.tag, |other| other == from)?;
 
-        let to = self.take_slot(after, PageSearchMode::Packed)?;
+        let to = self.take_slot(after, PageAllocationMode::Packed)?;
         self.put(to, key, set);
         self.root.table[hash.sub].set_slot(position, to);
 

@@ -3,7 +3,7 @@
 use proto_model::BlockKey;
 
 use super::Writer;
-use super::arena::PageSearchMode;
+use super::arena::PageAllocationMode;
 use super::prefetch::Prefetcher;
 use crate::intern::HolderSetEdit;
 use crate::lanes::HolderSetId;
@@ -135,7 +135,7 @@ impl Writer {
         let keys = keys.get(start..)?.first_chunk()?;
         let first = self
             .arena
-            .next_group(Some(last?), PageSearchMode::Aligned)?;
+            .next_group(Some(last?), PageAllocationMode::Aligned)?;
         let set = self.sets.edit(&self.root, HolderSetId::EMPTY, edit).ok()?;
         let root = &*self.root;
         let (page, offset) = root.page(first).ok()?;
@@ -162,7 +162,7 @@ impl Writer {
         }
 
         page.put_group(offset, set);
-        self.arena.take_group(first, PageSearchMode::Aligned);
+        self.arena.take_group(first, PageAllocationMode::Aligned);
         self.blocks += GROUP;
         Some(first + LAST as u32)
     }

@@ -6,14 +6,19 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    ChatRules, Conversation, PromptEnding, Turn, TurnContent, field, sglang_models, text_part,
-    tool_reference_part,
+    ChatConversionRules, Conversation, PromptEnding, Turn, TurnContent, field, sglang_models,
+    text_part, tool_reference_part,
 };
 use crate::engine::Engine;
-use crate::read::{ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice};
+use crate::read::{
+    ChatApiKind, ChatTemplateFields, Content, Message, Part, Tool, ToolCall, ToolChoice,
+};
 use crate::serving::{ContentFormat, ModelFamily};
 
-pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
+pub(super) fn conversation(
+    mut parts: ChatTemplateFields,
+    rules: ChatConversionRules<'_>,
+) -> Conversation {
     let engine = rules.options.engine;
     let variables = variables(&mut parts, rules);
     if engine.since(1, 0, 0) {
@@ -49,7 +54,7 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
 }
 
 /// Variables that the request sets take precedence over those derived from its other fields.
-fn variables(parts: &mut ChatParts, rules: ChatRules<'_>) -> Map<String, Json> {
+fn variables(parts: &mut ChatTemplateFields, rules: ChatConversionRules<'_>) -> Map<String, Json> {
     let options = rules.options;
     let (effort, thinking) = effort_and_thinking(parts, options.engine);
 
@@ -82,9 +87,9 @@ fn variables(parts: &mut ChatParts, rules: ChatRules<'_>) -> Map<String, Json> {
 }
 
 /// The reasoning effort, and whether thinking is switched on or off.
-fn effort_and_thinking(parts: &ChatParts, engine: Engine) -> (Option<Json>, Option<bool>) {
+fn effort_and_thinking(parts: &ChatTemplateFields, engine: Engine) -> (Option<Json>, Option<bool>) {
     let mut effort = parts.reasoning_effort.clone().map(Json::String);
-    if parts.interface == ChatInterface::Messages {
+    if parts.interface == ChatApiKind::Messages {
         return (effort, None);
     }
 
@@ -164,7 +169,7 @@ fn thinking_of(content: &Content) -> Option<Json> {
     (!texts.is_empty()).then(|| texts.concat().into())
 }
 
-fn turn(mut message: Message, rules: ChatRules<'_>) -> Turn {
+fn turn(mut message: Message, rules: ChatConversionRules<'_>) -> Turn {
     if message.reasoning_content.is_none() && rules.options.engine.since(1, 0, 0) {
         let reasoning = message.reasoning.take();
         message.reasoning_content = reasoning.or_else(|| thinking_of(&message.content));
@@ -195,7 +200,7 @@ fn turn(mut message: Message, rules: ChatRules<'_>) -> Turn {
     }
 }
 
-fn content(content: Content, role: &str, rules: ChatRules<'_>) -> TurnContent {
+fn content(content: Content, role: &str, rules: ChatConversionRules<'_>) -> TurnContent {
     let mut parts = match content {
         Content::Absent => return TurnContent::Text(String::new()),
         Content::Text(text) => return TurnContent::Text(text),

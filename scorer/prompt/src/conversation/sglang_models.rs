@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value as Json};
 
-use super::ChatRules;
+use super::ChatConversionRules;
 use crate::read::{Message, ToolCall};
-use crate::reasoning::EffortStyle;
+use crate::reasoning::ReasoningEffortDialect;
 use crate::serving::ModelFamily;
 
 const EFFORT: &str = "reasoning_effort";
@@ -17,7 +17,7 @@ pub(super) fn adapt_effort(
     variables: &mut Map<String, Json>,
     asked: Option<&Json>,
     thinking: &Json,
-    rules: ChatRules<'_>,
+    rules: ChatConversionRules<'_>,
 ) {
     if rules.family == ModelFamily::MinimaxM3 {
         adapt_to_minimax(variables, thinking);
@@ -26,8 +26,8 @@ pub(super) fn adapt_effort(
     let defaults = &rules.options.template_variables;
     let variable = |name: &str| variables.get(name).or_else(|| defaults.get(name));
     match rules.efforts {
-        EffortStyle::Usual | EffortStyle::Mistral => {}
-        EffortStyle::Nemotron => {
+        ReasoningEffortDialect::Usual | ReasoningEffortDialect::Mistral => {}
+        ReasoningEffortDialect::Nemotron => {
             let effort = variables
                 .get(EFFORT)
                 .or(asked)
@@ -36,7 +36,7 @@ pub(super) fn adapt_effort(
                 variables.insert("low_effort".to_owned(), true.into());
             }
         }
-        EffortStyle::Hunyuan => {
+        ReasoningEffortDialect::Hunyuan => {
             let is_off = variable("enable_thinking") == Some(&Json::Bool(false));
             let effort = match asked.or_else(|| variable(EFFORT)).and_then(Json::as_str) {
                 None if is_off => "no_think",

@@ -8,17 +8,20 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    CONTINUE_TAG, ChatRules, Conversation, MultimodalMode, PromptEnding, Turn, TurnContent, field,
-    text_part, tool_reference_part, with_joined_system,
+    CONTINUE_TAG, ChatConversionRules, Conversation, MultimodalRenderMode, PromptEnding, Turn,
+    TurnContent, field, text_part, tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
 use crate::read::{
-    ChatInterface, ChatParts, Content, Message, Part, Tool, ToolCall, ToolChoice,
+    ChatApiKind, ChatTemplateFields, Content, Message, Part, Tool, ToolCall, ToolChoice,
     without_billing_line,
 };
 use crate::serving::{ContentFormat, ServingSettings};
 
-pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conversation {
+pub(super) fn conversation(
+    mut parts: ChatTemplateFields,
+    rules: ChatConversionRules<'_>,
+) -> Conversation {
     let tools = tools(&mut parts, rules.options);
     let variables = variables(&mut parts, rules.options);
 
@@ -37,9 +40,9 @@ pub(super) fn conversation(mut parts: ChatParts, rules: ChatRules<'_>) -> Conver
     }
 }
 
-fn tools(parts: &mut ChatParts, options: &ServingSettings) -> Option<Vec<Json>> {
+fn tools(parts: &mut ChatTemplateFields, options: &ServingSettings) -> Option<Vec<Json>> {
     let engine = options.engine;
-    let are_flat = parts.interface == ChatInterface::Responses && !engine.since(0, 27, 0);
+    let are_flat = parts.interface == ChatApiKind::Responses && !engine.since(0, 27, 0);
     if parts.tool_choice == ToolChoice::None && (options.exclude_unused_tools || are_flat) {
         return None;
     }
@@ -52,7 +55,7 @@ fn tools(parts: &mut ChatParts, options: &ServingSettings) -> Option<Vec<Json>> 
     }
 }
 
-fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Json> {
+fn variables(parts: &mut ChatTemplateFields, options: &ServingSettings) -> Map<String, Json> {
     let mut variables = std::mem::take(&mut parts.variables);
     variables.insert(
         "add_generation_prompt".to_owned(),
@@ -78,16 +81,20 @@ fn variables(parts: &mut ChatParts, options: &ServingSettings) -> Map<String, Js
 
     // These values count as not set when vLLM merges the variables with its defaults.
     let is_merged =
-        parts.interface != ChatInterface::Responses || !options.template_variables.is_empty();
+        parts.interface != ChatApiKind::Responses || !options.template_variables.is_empty();
     if is_merged && options.engine.since(0, 16, 0) {
         variables.retain(|_, value| !value.is_null() && *value != "auto");
     }
     variables
 }
 
-fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<'_>) -> Vec<Turn> {
+fn turns(
+    mut messages: Vec<Message>,
+    interface: ChatApiKind,
+    rules: ChatConversionRules<'_>,
+) -> Vec<Turn> {
     let engine = rules.options.engine;
-    if interface == ChatInterface::Messages {
+    if interface == ChatApiKind::Messages {
         // Up to 0.30, vLLM tests only the template of `--chat-template`, and not the model's own.
         let is_configured = rules.options.chat_template.is_some();
         let tests_template = engine.since(0, 31, 0) || (is_configured && engine.since(0, 24, 0));
@@ -106,7 +113,7 @@ fn turns(mut messages: Vec<Message>, interface: ChatInterface, rules: ChatRules<
     turns
 }
 
-fn turn(message: Message, interface: ChatInterface, rules: ChatRules<'_>) -> Turn {
+fn turn(message: Message, interface: ChatApiKind, rules: ChatConversionRules<'_>) -> Turn {
     let engine = rules.options.engine;
     let content = message_content(message.content, message.refusal, &message.role, rules);
 
@@ -139,7 +146,7 @@ fn message_content(
     given: Content,
     refusal: Option<String>,
     role: &str,
-    rules: ChatRules<'_>,
+    rules: ChatConversionRules<'_>,
 ) -> TurnContent {
     let engine = rules.options.engine;
 
@@ -178,7 +185,7 @@ fn strip_billing_line(part: Part) -> Option<Part> {
     }
 }
 
-fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
+fn content(parts: Vec<Part>, role: &str, rules: ChatConversionRules<'_>) -> TurnContent {
     let is_text = |part: &Part| matches!(part, Part::Text(_) | Part::ThinkingOrRefusal(_));
     match rules.format {
         ContentFormat::String => TurnContent::Text(joined(parts, rules.multimodal)),
@@ -204,7 +211,7 @@ fn content(parts: Vec<Part>, role: &str, rules: ChatRules<'_>) -> TurnContent {
 
 /// Joins the non-empty texts with newlines, after a placeholder if there are multimodal items. A
 /// single text is moved, not copied.
-fn joined(parts: Vec<Part>, multimodal: MultimodalMode) -> String {
+fn joined(parts: Vec<Part>, multimodal: MultimodalRenderMode) -> String {
     let is_multimodal = parts.iter().any(|part| matches!(part, Part::Multimodal(_)));
     let mut texts: Vec<_> = parts
         .into_iter()
@@ -288,7 +295,7 @@ fn tag_last_text(turn: &mut Turn) -> Option<String> {
 
 /// A tool call with its fields in vLLM's order, which shows in templates that print the whole
 /// object.
-fn call(call: ToolCall, interface: ChatInterface, engine: Engine) -> Json {
+fn call(call: ToolCall, interface: ChatApiKind, engine: Engine) -> Json {
     let mut arguments = call.arguments;
     if engine.since(0, 29, 0) && !arguments.is_object() {
         arguments = json!({});
@@ -299,7 +306,7 @@ fn call(call: ToolCall, interface: ChatInterface, engine: Engine) -> Json {
         fields.insert("id".to_owned(), id);
     }
     let function = match interface {
-        ChatInterface::Responses => json!({"name": call.name, "arguments": arguments}),
+        ChatApiKind::Responses => json!({"name": call.name, "arguments": arguments}),
         _ => json!({"arguments": arguments, "name": call.name}),
     };
     fields.insert("function".to_owned(), function);

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quick_cache::sync::Cache;
 use serde_json::Value;
 
-use crate::model::HybridLayers;
+use crate::model::HybridLayerKind;
 
 /// Beyond this many models with unusual layers, rarely used ones are dropped.
 const MODELS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct LayersByModel {
-    unusual: Cache<String, ModelLayerFacts>,
+    unusual: Cache<String, AttentionLayerLayout>,
     /// Keeps queries off the cache's locks while all models are plain.
     has_unusual: AtomicBool,
 }
@@ -26,16 +26,16 @@ impl LayersByModel {
         }
     }
 
-    pub(super) fn get(&self, model: &str) -> ModelLayerFacts {
+    pub(super) fn get(&self, model: &str) -> AttentionLayerLayout {
         if !self.has_unusual.load(Ordering::Relaxed) {
-            return ModelLayerFacts::default();
+            return AttentionLayerLayout::default();
         }
         self.unusual.get(model).unwrap_or_default()
     }
 
     pub(super) fn note(&self, model: &str, config: &Value) {
-        let layers = ModelLayerFacts::of_config(config);
-        if layers == ModelLayerFacts::default() {
+        let layers = AttentionLayerLayout::of_config(config);
+        if layers == AttentionLayerLayout::default() {
             self.unusual.remove(model);
         } else {
             self.unusual.insert(model.to_owned(), layers);
@@ -45,13 +45,13 @@ impl LayersByModel {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct ModelLayerFacts {
-    pub(super) hybrid: HybridLayers,
+pub(super) struct AttentionLayerLayout {
+    pub(super) hybrid: HybridLayerKind,
     pub(super) attention_chunk_size: Option<u32>,
     pub(super) replayed_window: Option<u32>,
 }
 
-impl ModelLayerFacts {
+impl AttentionLayerLayout {
     fn of_config(config: &Value) -> Self {
         let tokens = |field: &str| {
             let mut sections = [&config["text_config"], config].into_iter();
@@ -61,7 +61,7 @@ impl ModelLayerFacts {
         let model_type = config["model_type"].as_str().unwrap_or_default();
 
         Self {
-            hybrid: HybridLayers::of_config(config),
+            hybrid: HybridLayerKind::of_config(config),
             attention_chunk_size: tokens("attention_chunk_size"),
             replayed_window: tokens("sliding_window")
                 .filter(|_| model_type.starts_with("deepseek_v41")),

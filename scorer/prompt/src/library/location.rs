@@ -15,7 +15,7 @@ const DESCRIBED_MAX: usize = 16_384;
 
 /// A model as its engines and traffic policies describe it.
 #[derive(Debug, Default)]
-pub(super) struct DescribedModel {
+pub(super) struct ModelLocationHints {
     /// The directory or hub name from which an engine loaded the model.
     root: Option<String>,
     /// `None` if the root is not on this machine.
@@ -77,7 +77,7 @@ impl ModelLibrary {
 
     /// Whether an operator has named the model's source.
     pub(super) fn is_listed(&self, name: &str) -> bool {
-        let is_assigned = |described: &DescribedModel| described.assigned.is_some();
+        let is_assigned = |described: &ModelLocationHints| described.assigned.is_some();
         self.is_configured(name) || self.described.lock().get(name).is_some_and(is_assigned)
     }
 

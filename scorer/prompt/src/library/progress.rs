@@ -19,7 +19,7 @@ pub(super) struct LoadProgress {
 
 /// Why nobody should wait for a load. The load goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum LoadStall {
+pub enum LoadStallReason {
     #[error(
         "the tokenizer is not loaded, because the hub has sent nothing for over {} s; check \
          HF_ENDPOINT and HTTPS_PROXY, or name a directory in models[].source",
@@ -35,14 +35,14 @@ pub enum LoadStall {
 }
 
 impl LoadProgress {
-    pub(super) fn stall(self, now: Instant) -> Option<LoadStall> {
+    pub(super) fn stall(self, now: Instant) -> Option<LoadStallReason> {
         if self
             .hub_heard_at
             .is_some_and(|heard_at| now > heard_at + HUB_SILENCE_MAX)
         {
-            return Some(LoadStall::HubIsSilent);
+            return Some(LoadStallReason::HubIsSilent);
         }
-        (now > self.began + LOAD_MAX).then_some(LoadStall::TooSlow)
+        (now > self.began + LOAD_MAX).then_some(LoadStallReason::TooSlow)
     }
 }
 
@@ -58,9 +58,9 @@ mod tests {
         for (hub_heard_s, now_s, expected) in [
             (None, 30, None),
             (Some(28), 30, None),
-            (Some(0), 7, Some(LoadStall::HubIsSilent)),
-            (Some(60), 61, Some(LoadStall::TooSlow)),
-            (None, 61, Some(LoadStall::TooSlow)),
+            (Some(0), 7, Some(LoadStallReason::HubIsSilent)),
+            (Some(60), 61, Some(LoadStallReason::TooSlow)),
+            (None, 61, Some(LoadStallReason::TooSlow)),
         ] {
             let progress = LoadProgress {
                 began,

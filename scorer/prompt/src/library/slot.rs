@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::progress::{LoadProgress, LoadStall};
+use super::progress::{LoadProgress, LoadStallReason};
 use super::{LibraryError, LoadedModel};
 
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ impl ModelSlot {
         }
     }
 
-    pub(super) fn stall(&self, now: Instant) -> Option<LoadStall> {
+    pub(super) fn stall(&self, now: Instant) -> Option<LoadStallReason> {
         self.progress
             .lock()
             .and_then(|progress| progress.stall(now))

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::TokenizerConfig;
 use crate::json::{self, JsonError};
-use crate::render::TemplateError;
+use crate::render::TemplateCompileError;
 
 pub(crate) const TOKENIZER_FILE: &str = "tokenizer.json";
 pub(crate) const TIKTOKEN_FILE: &str = "tiktoken.model";
@@ -107,7 +107,7 @@ pub enum LoadError {
         file: String,
         template: String,
         #[source]
-        source: TemplateError,
+        source: TemplateCompileError,
     },
 }
 

@@ -63,7 +63,7 @@ const WINDOW_ARCHITECTURES: [&str; 16] = [
 const ONE_POOL_ARCHITECTURES: [&str; 3] = ["ExaoneMoE", "ExaoneMoe", "Gemma3n"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum HybridLayers {
+pub enum HybridLayerKind {
     #[default]
     None,
     /// Sliding windows or chunked attention. `--disable-hybrid-swa-memory` caches them like full attention.
@@ -72,7 +72,7 @@ pub enum HybridLayers {
     States,
 }
 
-impl HybridLayers {
+impl HybridLayerKind {
     #[must_use]
     pub fn of_config(config: &Value) -> Self {
         let text_config = TEXT_CONFIGS
@@ -138,21 +138,21 @@ mod tests {
 
         #[rustfmt::skip]
         let table = [
-            (json!({"architectures": ["Qwen3NextForCausalLM"]}), HybridLayers::States),
-            (json!({"text_config": {"layer_types": ["linear_attention"]}}), HybridLayers::States),
-            (json!({"llm_config": {"hybrid_override_pattern": "M*"}}), HybridLayers::States),
-            (json!({"architectures": ["Gemma3ForCausalLM"]}), HybridLayers::Windows),
-            (json!({"layer_types": mixed, "sliding_window": 128}), HybridLayers::Windows),
-            (json!({"sliding_window_pattern": 4, "sliding_window": 4096}), HybridLayers::Windows),
-            (json!({"architectures": ["Gemma3nForCausalLM"], "layer_types": mixed}), HybridLayers::None),
-            (json!({"layer_types": mixed, "sliding_window": null}), HybridLayers::None),
-            (json!({"architectures": ["MistralForCausalLM"], "sliding_window": 4096}), HybridLayers::None),
-            (json!({"layer_types": ["attention"], "mamba_d_state": 128}), HybridLayers::None),
-            (json!({"vision_config": {"layer_types": mixed}}), HybridLayers::None),
-            (json!([]), HybridLayers::None),
+            (json!({"architectures": ["Qwen3NextForCausalLM"]}), HybridLayerKind::States),
+            (json!({"text_config": {"layer_types": ["linear_attention"]}}), HybridLayerKind::States),
+            (json!({"llm_config": {"hybrid_override_pattern": "M*"}}), HybridLayerKind::States),
+            (json!({"architectures": ["Gemma3ForCausalLM"]}), HybridLayerKind::Windows),
+            (json!({"layer_types": mixed, "sliding_window": 128}), HybridLayerKind::Windows),
+            (json!({"sliding_window_pattern": 4, "sliding_window": 4096}), HybridLayerKind::Windows),
+            (json!({"architectures": ["Gemma3nForCausalLM"], "layer_types": mixed}), HybridLayerKind::None),
+            (json!({"layer_types": mixed, "sliding_window": null}), HybridLayerKind::None),
+            (json!({"architectures": ["MistralForCausalLM"], "sliding_window": 4096}), HybridLayerKind::None),
+            (json!({"layer_types": ["attention"], "mamba_d_state": 128}), HybridLayerKind::None),
+            (json!({"vision_config": {"layer_types": mixed}}), HybridLayerKind::None),
+            (json!([]), HybridLayerKind::None),
         ];
         for (config, expected) in table {
-            assert_eq!(HybridLayers::of_config(&config), expected, "{config}");
+            assert_eq!(HybridLayerKind::of_config(&config), expected, "{config}");
         }
     }
 }

@@ -22,7 +22,7 @@ const BYTES_PER_TOKEN: usize = 5;
 const SAMPLED_PART: usize = 16;
 
 /// A prompt's text, and the token ids of a prefix of it.
-pub struct PromptText {
+pub struct PartlyTokenizedPrompt {
     text: String,
     /// Bytes of the text whose ids are known.
     read: usize,
@@ -50,16 +50,16 @@ struct Segment {
     first: usize,
 }
 
-impl fmt::Debug for PromptText {
+impl fmt::Debug for PartlyTokenizedPrompt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PromptText")
+        f.debug_struct("PartlyTokenizedPrompt")
             .field("bytes", &self.text.len())
             .field("read", &self.read)
             .finish_non_exhaustive()
     }
 }
 
-impl PromptText {
+impl PartlyTokenizedPrompt {
     /// A prompt that came as token ids, and may have lost its beginning.
     pub fn of_kept_ids(ids: Vec<u32>, is_truncated: bool) -> Self {
         Self {
@@ -180,7 +180,7 @@ impl Model {
         text: String,
         options: TokenizeOptions,
         salt: Option<&CacheSalt>,
-    ) -> Result<PromptText, PromptError> {
+    ) -> Result<PartlyTokenizedPrompt, PromptError> {
         let [before, after] = if options.add_special_tokens {
             self.tokenizer.around(self.engine()).clone()
         } else {
@@ -200,7 +200,7 @@ impl Model {
             Vec::new()
         };
 
-        let prompt = PromptText {
+        let prompt = PartlyTokenizedPrompt {
             text,
             read: 0,
             segment: Segment {
@@ -222,7 +222,11 @@ impl Model {
 
     /// Tokenises until `tokens` ids are known or the text ends. Cached segments that follow are
     /// always added, because they cost almost nothing.
-    pub fn read(&self, prompt: &mut PromptText, tokens: usize) -> Result<(), PromptError> {
+    pub fn read(
+        &self,
+        prompt: &mut PartlyTokenizedPrompt,
+        tokens: usize,
+    ) -> Result<(), PromptError> {
         if prompt.complete {
             return Ok(());
         }
@@ -265,7 +269,7 @@ impl Model {
     }
 
     /// Moves to the next segment. If that is cached, adds its ids and returns `true`.
-    fn next_segment(&self, prompt: &mut PromptText) -> bool {
+    fn next_segment(&self, prompt: &mut PartlyTokenizedPrompt) -> bool {
         let start = prompt.read;
         while prompt.cuts.pop_if(|cut| *cut <= start).is_some() {}
         let limit = prompt.cuts.last().copied().unwrap_or(prompt.text.len());

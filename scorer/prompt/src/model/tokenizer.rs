@@ -26,7 +26,7 @@ const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "Ge
 
 pub(super) struct ModelTokenizer {
     inner: Tokenizer,
-    cuts: SafeTextSplits,
+    cuts: SafeTextSplitRule,
     /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
     /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
@@ -85,7 +85,7 @@ impl ModelTokenizer {
         let around =
             [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
         Ok(Self {
-            cuts: SafeTextSplits::of(&inner),
+            cuts: SafeTextSplitRule::of(&inner),
             inner,
             around,
             configured_around: None,
@@ -113,7 +113,7 @@ impl ModelTokenizer {
     /// The next offset at which the text can be cut without changing its ids: the first added token
     /// at least `least` bytes after `from`, or the end of the text.
     pub(super) fn next_cut(&self, text: &str, from: usize, least: usize) -> usize {
-        if self.cuts == SafeTextSplits::None {
+        if self.cuts == SafeTextSplitRule::None {
             return text.len();
         }
 
@@ -153,7 +153,8 @@ impl ModelTokenizer {
         before_multimodal: bool,
         ids: &mut Vec<u32>,
     ) -> Result<usize, String> {
-        while self.cuts == SafeTextSplits::Anywhere && (bytes < text.len() || before_multimodal) {
+        while self.cuts == SafeTextSplitRule::Anywhere && (bytes < text.len() || before_multimodal)
+        {
             if let Some((last, end)) = self.last_pre_tokens(text, bytes)? {
                 ids.extend(self.encode(&text[..end])?);
                 let last_ids = self.encode(&text[last..end])?.len();
@@ -271,7 +272,7 @@ fn boundary(text: &str, limit: usize) -> usize {
 
 /// Where a text can be cut without changing an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SafeTextSplits {
+enum SafeTextSplitRule {
     None,
     /// Where an added token begins.
     AtTokens,
@@ -279,7 +280,7 @@ enum SafeTextSplits {
     Anywhere,
 }
 
-impl SafeTextSplits {
+impl SafeTextSplitRule {
     fn of(tokenizer: &Tokenizer) -> Self {
         let added = || tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         let normalizers = tokenizer.get_normalizers();

@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::serving::ServingSettings;
 
 #[derive(Debug)]
-pub(super) enum Vocabularies {
+pub(super) enum ModelTokenizerVariants {
     /// `tokenizer.json`, or else `tiktoken.model`.
     Usual(Arc<ModelTokenizer>),
     Tekken(Arc<ModelTokenizer>),
@@ -20,7 +20,7 @@ pub(super) enum Vocabularies {
     },
 }
 
-impl Vocabularies {
+impl ModelTokenizerVariants {
     /// Takes the vocabularies out of `files`, because they are large.
     pub(super) fn load(
         files: &mut ModelFiles,

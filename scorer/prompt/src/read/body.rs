@@ -6,38 +6,41 @@ use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::fields::{ObjectFields, Path};
-use super::{Body, BodyError, ChatRequest, PlainPrompt, SglangRules, messages, responses, sglang};
+use super::{
+    Body, BodyError, ChatRequest, SglangConversionRules, UntokenizedPromptBytes, messages,
+    responses, sglang,
+};
 use crate::engine::Engine;
 use crate::limits::RequestLimits;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChatInterface {
+pub enum ChatApiKind {
     Completions,
     Responses,
     Messages,
 }
 
 /// A request body with a chat, parsed as far as possible without its model.
-pub struct ChatBody {
-    interface: ChatInterface,
+pub struct PartlyParsedChatBody {
+    interface: ChatApiKind,
     model: Option<String>,
     salt: Option<CacheSalt>,
     rest: ObjectFields<'static>,
     limits: RequestLimits,
 }
 
-impl fmt::Debug for ChatBody {
+impl fmt::Debug for PartlyParsedChatBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChatBody")
+        f.debug_struct("PartlyParsedChatBody")
             .field("interface", &self.interface)
             .field("model", &self.model)
             .finish_non_exhaustive()
     }
 }
 
-impl ChatBody {
+impl PartlyParsedChatBody {
     pub fn read(
-        interface: ChatInterface,
+        interface: ChatApiKind,
         body: &[u8],
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
@@ -45,7 +48,7 @@ impl ChatBody {
     }
 
     pub fn of_body(
-        interface: ChatInterface,
+        interface: ChatApiKind,
         body: Body<'_>,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
@@ -69,7 +72,7 @@ impl ChatBody {
 
     /// The adapter that SGLang's field `lora_path` names. Only chat completions have the field.
     pub fn lora_path(&self) -> Option<&str> {
-        if self.interface != ChatInterface::Completions {
+        if self.interface != ChatApiKind::Completions {
             return None;
         }
         self.rest.lora_path()
@@ -84,7 +87,7 @@ impl ChatBody {
     pub(crate) fn into_chat_by(
         self,
         engine: Engine,
-        sglang: Option<SglangRules>,
+        sglang: Option<SglangConversionRules>,
     ) -> Result<ChatRequest, BodyError> {
         let model = self.model.clone();
         let salt = self.salt.clone();
@@ -98,19 +101,19 @@ impl ChatBody {
     }
 
     /// The first `max_bytes` of the chat as plain bytes.
-    pub fn into_plain(self, max_bytes: usize) -> Result<PlainPrompt, BodyError> {
+    pub fn into_plain(self, max_bytes: usize) -> Result<UntokenizedPromptBytes, BodyError> {
         let model = self.model.clone();
         let salt = self.salt.clone();
         let limits = self.limits;
 
         let (fields, paths) = self.into_fields(Engine::default(), None)?;
-        PlainPrompt::of_chat(fields, &paths, model, salt, &limits, max_bytes)
+        UntokenizedPromptBytes::of_chat(fields, &paths, model, salt, &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that the engine converts this one to, without the model's
     /// name and the salt. Where that depends on the template, a common one is assumed.
     pub fn into_completions_body(self, engine: Engine) -> Result<Map<String, Value>, BodyError> {
-        let (fields, _) = self.into_fields(engine, SglangRules::assumed(engine))?;
+        let (fields, _) = self.into_fields(engine, SglangConversionRules::assumed(engine))?;
         let mut fields = fields.into_rest();
         fields.retain(|_, value| !value.is_null());
         Ok(fields)
@@ -121,9 +124,9 @@ impl ChatBody {
     fn into_fields(
         self,
         engine: Engine,
-        rules: Option<SglangRules>,
-    ) -> Result<(ObjectFields<'static>, BodyPaths), BodyError> {
-        use ChatInterface::{Completions, Messages, Responses};
+        rules: Option<SglangConversionRules>,
+    ) -> Result<(ObjectFields<'static>, ChatErrorJsonPaths), BodyError> {
+        use ChatApiKind::{Completions, Messages, Responses};
 
         let body = self.rest;
         let limits = &self.limits;
@@ -135,7 +138,7 @@ impl ChatBody {
             (Messages, Some(rules)) => sglang::messages::to_chat(body, rules, limits)?,
         };
 
-        let paths = BodyPaths {
+        let paths = ChatErrorJsonPaths {
             interface: self.interface,
             messages,
         };
@@ -144,16 +147,16 @@ impl ChatBody {
 }
 
 /// The paths of a chat's parts in the client's body, for errors.
-pub(super) struct BodyPaths {
-    pub(super) interface: ChatInterface,
+pub(super) struct ChatErrorJsonPaths {
+    pub(super) interface: ChatApiKind,
     /// Each message's index in the client's own list; empty if the indexes are the same.
     messages: Vec<usize>,
 }
 
-impl BodyPaths {
+impl ChatErrorJsonPaths {
     pub(super) fn of_completions() -> Self {
         Self {
-            interface: ChatInterface::Completions,
+            interface: ChatApiKind::Completions,
             messages: Vec::new(),
         }
     }
@@ -161,7 +164,7 @@ impl BodyPaths {
     /// Calls `read` with the path of a message.
     pub(super) fn message<T>(&self, index: usize, read: impl FnOnce(Path<'_>) -> T) -> T {
         let name = match self.interface {
-            ChatInterface::Responses => "input",
+            ChatApiKind::Responses => "input",
             _ => "messages",
         };
         let list = Path::Root.field(name);
@@ -173,22 +176,22 @@ impl BodyPaths {
     /// have no index.
     pub(super) fn tool<T>(&self, index: usize, read: impl FnOnce(Path<'_>) -> T) -> T {
         match self.interface {
-            ChatInterface::Responses => self.read(Path::Root.field("tools[]"), read),
+            ChatApiKind::Responses => self.read(Path::Root.field("tools[]"), read),
             _ => self.read(Path::Root.field("tools").index(index), read),
         }
     }
 
     pub(super) fn reasoning_effort(&self) -> &'static str {
         match self.interface {
-            ChatInterface::Completions => "reasoning_effort",
-            ChatInterface::Responses => "reasoning.effort",
-            ChatInterface::Messages => "output_config.effort",
+            ChatApiKind::Completions => "reasoning_effort",
+            ChatApiKind::Responses => "reasoning.effort",
+            ChatApiKind::Messages => "output_config.effort",
         }
     }
 
     fn read<T>(&self, path: Path<'_>, read: impl FnOnce(Path<'_>) -> T) -> T {
         match self.interface {
-            ChatInterface::Completions => read(path),
+            ChatApiKind::Completions => read(path),
             _ => read(Path::Converted(&path)),
         }
     }

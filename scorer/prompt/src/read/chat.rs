@@ -2,18 +2,18 @@
 
 use serde_json::{Map, Value};
 
-use super::body::BodyPaths;
+use super::body::ChatErrorJsonPaths;
 use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
-use super::{BodyError, ChatInterface, CommonRequestFields, PromptLogprobs};
+use super::{BodyError, ChatApiKind, CommonRequestFields, PromptLogprobsFlags};
 use crate::limits::RequestLimits;
 
 /// A `/v1/chat/completions` body, as far as it decides the prompt.
 #[derive(Debug, Clone)]
 pub struct ChatRequest {
     pub(crate) common: CommonRequestFields,
-    pub(crate) parts: ChatParts,
+    pub(crate) parts: ChatTemplateFields,
     /// The request's own template, or the error to report if the engine would use it.
     pub(crate) template: Option<Result<String, BodyError>>,
     /// See [`ObjectFields::forwarded_ids`].
@@ -21,9 +21,9 @@ pub struct ChatRequest {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ChatParts {
+pub(crate) struct ChatTemplateFields {
     /// Which of the engine's interfaces made the chat from its body.
-    pub(crate) interface: ChatInterface,
+    pub(crate) interface: ChatApiKind,
     pub(crate) messages: Vec<Message>,
     pub(crate) tools: Option<Vec<Tool>>,
     pub(crate) tool_choice: ToolChoice,
@@ -59,7 +59,7 @@ impl SglangFields {
     }
 }
 
-impl ChatParts {
+impl ChatTemplateFields {
     pub(crate) fn is_multimodal(&self) -> bool {
         self.messages
             .iter()
@@ -70,12 +70,12 @@ impl ChatParts {
 impl ChatRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
         let fields = ObjectFields::of_body(body.into(), limits)?;
-        Self::from_fields(fields, &BodyPaths::of_completions(), limits)
+        Self::from_fields(fields, &ChatErrorJsonPaths::of_completions(), limits)
     }
 
     pub(super) fn from_fields(
         mut fields: ObjectFields<'_>,
-        paths: &BodyPaths,
+        paths: &ChatErrorJsonPaths,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
         let forwarded_ids = fields.forwarded_ids(limits)?;
@@ -87,9 +87,9 @@ impl ChatRequest {
         let interface = paths.interface;
         Ok(Self {
             common,
-            parts: ChatParts {
+            parts: ChatTemplateFields {
                 interface,
-                thinking_off: interface == ChatInterface::Messages && fields.has("thinking_off"),
+                thinking_off: interface == ChatApiKind::Messages && fields.has("thinking_off"),
                 messages,
                 tools,
                 tool_choice: tools::choice(&mut fields),
@@ -105,7 +105,7 @@ impl ChatRequest {
         })
     }
 
-    pub fn prompt_logprobs(&self) -> PromptLogprobs {
+    pub fn prompt_logprobs(&self) -> PromptLogprobsFlags {
         self.common.prompt_logprobs
     }
 
@@ -138,7 +138,7 @@ fn parse_template(
 
 fn parse_messages(
     fields: &mut ObjectFields<'_>,
-    paths: &BodyPaths,
+    paths: &ChatErrorJsonPaths,
     limits: &RequestLimits,
 ) -> Result<Vec<Message>, BodyError> {
     let Some(messages) = fields.array("messages", limits.messages)? else {
@@ -194,7 +194,7 @@ fn parse_documents(
 
 fn parse_reasoning_effort(
     fields: &mut ObjectFields<'_>,
-    paths: &BodyPaths,
+    paths: &ChatErrorJsonPaths,
 ) -> Result<Option<String>, BodyError> {
     let known = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
     let path = Path::Root.field(paths.reasoning_effort());

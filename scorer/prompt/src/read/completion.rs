@@ -4,7 +4,7 @@ use proto_model::CacheSalt;
 use serde_json::Value;
 
 use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
-use super::{Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions};
+use super::{Body, BodyError, CommonRequestFields, PromptLogprobsFlags, TokenizeOptions};
 use crate::limits::RequestLimits;
 
 /// A `/v1/completions` body, as far as it decides the prompts.
@@ -61,7 +61,7 @@ impl CompletionRequest {
         self.common.lora_path.as_deref()
     }
 
-    pub fn prompt_logprobs(&self) -> PromptLogprobs {
+    pub fn prompt_logprobs(&self) -> PromptLogprobsFlags {
         self.common.prompt_logprobs
     }
 

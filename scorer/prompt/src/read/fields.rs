@@ -5,7 +5,9 @@ use std::fmt;
 use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
-use super::{Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions, Truncate};
+use super::{
+    Body, BodyError, CommonRequestFields, PromptLogprobsFlags, TokenizeOptions, TruncationTarget,
+};
 use crate::json;
 use crate::limits::RequestLimits;
 
@@ -167,7 +169,7 @@ impl<'a> ObjectFields<'a> {
         name.filter(|name| !name.is_empty())
     }
 
-    fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobs {
+    fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobsFlags {
         let echo = self.bool("echo") == Ok(Some(true));
         let name = if is_completion {
             "logprobs"
@@ -183,7 +185,7 @@ impl<'a> ObjectFields<'a> {
 
         // The count applies to the prompt only if the prompt is echoed.
         let count = if echo { count } else { None };
-        PromptLogprobs {
+        PromptLogprobsFlags {
             vllm: count.is_some() || self.has("prompt_logprobs"),
             sglang: is_completion && count.is_some_and(|count| count != 0),
         }
@@ -200,17 +202,17 @@ impl<'a> ObjectFields<'a> {
         }
     }
 
-    fn truncate(&mut self, is_completion: bool) -> Result<Option<Truncate>, BodyError> {
+    fn truncate(&mut self, is_completion: bool) -> Result<Option<TruncationTarget>, BodyError> {
         let name = "truncate_prompt_tokens";
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
 
         match integer(&value) {
-            Some(-1) => Ok(Some(Truncate::ToContext {
+            Some(-1) => Ok(Some(TruncationTarget::ToContext {
                 output_tokens: self.output_tokens(is_completion),
             })),
-            Some(count) if count >= 0 => Ok(Some(Truncate::To(
+            Some(count) if count >= 0 => Ok(Some(TruncationTarget::To(
                 usize::try_from(count).unwrap_or(usize::MAX),
             ))),
             _ => Err(bad_number(

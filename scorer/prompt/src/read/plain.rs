@@ -16,7 +16,7 @@ use proto_model::CacheSalt;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::body::BodyPaths;
+use super::body::ChatErrorJsonPaths;
 use super::fields::{ObjectFields, Path, within, wrong_type};
 use super::message::without_billing_line;
 use super::{BodyError, CompletionPrompt, CompletionRequest};
@@ -45,18 +45,18 @@ const FIELDS: [(&str, u8); 3] = [("name", b'n'), ("tool_calls", b'c'), ("tool_ca
 /// The bytes by which bodies are compared if no tokenizer or template is known. Contains prompt
 /// text: never log it.
 #[derive(Clone)]
-pub struct PlainPrompt {
+pub struct UntokenizedPromptBytes {
     model: Option<String>,
     salt: Option<CacheSalt>,
     bytes: Vec<u8>,
 }
 
-impl PlainPrompt {
+impl UntokenizedPromptBytes {
     /// The first `max_bytes` of a chat. Also accepts chats that [`super::ChatRequest`] refuses
     /// because they need the engine's processor.
     pub(super) fn of_chat(
         mut fields: ObjectFields<'_>,
-        paths: &BodyPaths,
+        paths: &ChatErrorJsonPaths,
         model: Option<String>,
         salt: Option<CacheSalt>,
         limits: &RequestLimits,

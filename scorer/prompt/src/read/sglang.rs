@@ -12,14 +12,14 @@ use crate::reasoning::ReasoningStyle;
 
 /// What SGLang's conversions depend on besides the body.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SglangRules {
+pub(crate) struct SglangConversionRules {
     pub(crate) engine: Engine,
     /// Whether the template prints system messages that follow other messages.
     pub(crate) late_system: bool,
     pub(crate) reasoning: ReasoningStyle,
 }
 
-impl SglangRules {
+impl SglangConversionRules {
     /// The rules for a template like Qwen3's; `None` for other engines.
     pub(super) fn assumed(engine: Engine) -> Option<Self> {
         matches!(engine, Engine::Sglang(_)).then_some(Self {

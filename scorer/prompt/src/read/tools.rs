@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::BodyError;
-use super::body::BodyPaths;
+use super::body::ChatErrorJsonPaths;
 use super::fields::{ObjectFields, Path, bad_value, wrong_type};
 use crate::json::{self, JsonError};
 use crate::limits::RequestLimits;
@@ -112,7 +112,7 @@ fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<Stri
 
 pub(super) fn definitions(
     fields: &mut ObjectFields<'_>,
-    paths: &BodyPaths,
+    paths: &ChatErrorJsonPaths,
     limits: &RequestLimits,
 ) -> Result<Option<Vec<Tool>>, BodyError> {
     let Some(tools) = fields.array("tools", limits.items)? else {

@@ -7,14 +7,14 @@ use minijinja::ErrorKind;
 /// A template's source cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("chat template, line {line}: {reason}")]
-pub struct TemplateError {
+pub struct TemplateCompileError {
     /// Line of the error, from 1; 0 if unknown.
     pub line: usize,
     /// What the compiler saw.
     pub reason: String,
 }
 
-impl TemplateError {
+impl TemplateCompileError {
     pub(super) fn new(error: &minijinja::Error) -> Self {
         Self {
             line: error.line().unwrap_or(0),

@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use scorer_prompt::{
-    BodyError, ChatBody, ChatInterface, ChatRequest, CompletionPrompt, CompletionRequest,
-    JsonError, RequestLimits, Truncate,
+    BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest, JsonError,
+    PartlyParsedChatBody, RequestLimits, TruncationTarget,
 };
 use serde_json::{Value, json};
 
@@ -285,7 +285,7 @@ fn truncation_options_are_parsed() {
         options(json!({"prompt": "a", "truncate_prompt_tokens": 7, "truncation_side": "right"}));
     assert_eq!(
         (to.truncate, to.truncate_right),
-        (Some(Truncate::To(7)), true)
+        (Some(TruncationTarget::To(7)), true)
     );
 
     let context = options(
@@ -293,7 +293,7 @@ fn truncation_options_are_parsed() {
     );
     assert_eq!(
         context.truncate,
-        Some(Truncate::ToContext {
+        Some(TruncationTarget::ToContext {
             output_tokens: Some(5)
         })
     );
@@ -360,7 +360,7 @@ proptest! {
 
 #[test]
 fn responses_and_messages_errors_name_fields_of_the_original_body() {
-    use ChatInterface::{Messages, Responses};
+    use ChatApiKind::{Messages, Responses};
     let call = json!({"type": "function_call", "call_id": "c", "arguments": "{}"});
     let user = json!({"role": "user", "content": "hi"});
     let new = json!({"role": "user", "content": [{"type": "new"}]});
@@ -398,8 +398,11 @@ fn responses_and_messages_errors_name_fields_of_the_original_body() {
         ),
     ] {
         let body = body.to_string();
-        let read = ChatBody::read(interface, body.as_bytes(), &RequestLimits::default());
-        let error = read.and_then(ChatBody::into_chat).expect_err("a mistake");
+        let read =
+            PartlyParsedChatBody::read(interface, body.as_bytes(), &RequestLimits::default());
+        let error = read
+            .and_then(PartlyParsedChatBody::into_chat)
+            .expect_err("a mistake");
         assert!(error.to_string().starts_with(message), "{error}");
     }
 }

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use scorer_prompt::{
-    ChatBody, ChatInterface, ChatRequest, CompletionRequest, Engine, Model, RequestLimits,
-    ServingSettings,
+    ChatApiKind, ChatRequest, CompletionRequest, Engine, Model, PartlyParsedChatBody,
+    RequestLimits, ServingSettings,
 };
 use serde_json::{Value, json};
 
@@ -72,13 +72,13 @@ fn lora_path_names_the_adapter_of_chats_and_completions() {
         let body = json!({"lora_path": given});
         let read = |interface| {
             let limits = RequestLimits::default();
-            ChatBody::read(interface, body.to_string().as_bytes(), &limits).unwrap()
+            PartlyParsedChatBody::read(interface, body.to_string().as_bytes(), &limits).unwrap()
         };
 
         assert_eq!(completion(body.clone()).lora_path(), name, "{body}");
-        assert_eq!(read(ChatInterface::Completions).lora_path(), name, "{body}");
-        assert_eq!(read(ChatInterface::Messages).lora_path(), None, "{body}");
-        assert_eq!(read(ChatInterface::Responses).lora_path(), None, "{body}");
+        assert_eq!(read(ChatApiKind::Completions).lora_path(), name, "{body}");
+        assert_eq!(read(ChatApiKind::Messages).lora_path(), None, "{body}");
+        assert_eq!(read(ChatApiKind::Responses).lora_path(), None, "{body}");
     }
 }
 
@@ -109,8 +109,8 @@ fn sglang_1_session_with_multimodal_items_has_no_shareable_prefix() {
     }
 }
 
-fn read(model: &Model, interface: ChatInterface, body: &Value) -> ChatRequest {
-    let body = ChatBody::read(
+fn read(model: &Model, interface: ChatApiKind, body: &Value) -> ChatRequest {
+    let body = PartlyParsedChatBody::read(
         interface,
         body.to_string().as_bytes(),
         &RequestLimits::default(),
@@ -120,7 +120,7 @@ fn read(model: &Model, interface: ChatInterface, body: &Value) -> ChatRequest {
 
 #[test]
 fn vllm_takes_forwarded_token_ids_in_place_of_the_messages() {
-    use ChatInterface::{Completions, Messages, Responses};
+    use ChatApiKind::{Completions, Messages, Responses};
 
     let picture = json!([{"role": "user", "content": [{"type": "image_url"}]}]);
     let malformed = json!({"prompt_token_ids": [5, 6, -7]});
@@ -196,7 +196,7 @@ fn late_system_messages_stay_in_place_only_where_vllm_has_tested_the_template() 
         };
         let model = Model::from_directory("m", folder.path(), options).unwrap();
 
-        let text = model.render(read(&model, ChatInterface::Messages, &body));
+        let text = model.render(read(&model, ChatApiKind::Messages, &body));
 
         assert_eq!(text.unwrap(), expected, "{engine} {for_tools}");
     }
@@ -213,7 +213,7 @@ fn custom_tools_render_differently_for_vllm_0_35_and_0_36() {
     for (engine, is_newer) in [("vllm 0.35.0", false), ("vllm 0.36.0", true)] {
         let model = model(engine, "{{ tools }} {{ messages }}");
         let text = model
-            .render(read(&model, ChatInterface::Responses, &body))
+            .render(read(&model, ChatApiKind::Responses, &body))
             .unwrap();
         assert_eq!(text.contains("freeform"), !is_newer, "{text}");
         assert_eq!(text.contains("defer_loading"), is_newer, "{text}");
@@ -230,7 +230,7 @@ fn sglang_passes_reasoning_parts_and_empty_tool_calls_to_the_template() {
         "sglang 1.0.1",
         "{{ messages[0].reasoning_content }} {{ messages[0].tool_calls }}",
     );
-    let text = model.render(read(&model, ChatInterface::Completions, &body));
+    let text = model.render(read(&model, ChatApiKind::Completions, &body));
     assert_eq!(text.unwrap(), "ab []");
 }
 

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use scorer_prompt::ChatInterface::{self, Completions, Messages};
+use scorer_prompt::ChatApiKind::{self, Completions, Messages};
 use scorer_prompt::{
-    ChatBody, HybridLayers, LibrarySettings, Model, ModelFiles, ModelLibrary, ModelLocation,
-    ModelSource, PromptError, RequestLimits, ServingSettings,
+    HybridLayerKind, LibrarySettings, Model, ModelFiles, ModelLibrary, ModelLocation, ModelSource,
+    PartlyParsedChatBody, PromptError, RequestLimits, ServingSettings,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -29,8 +29,8 @@ fn at_sglang(model_type: &str, template: &str) -> Model {
     model("sglang 1.0.1", &json!({"model_type": model_type}), template)
 }
 
-fn render(model: &Model, interface: ChatInterface, body: &Value) -> String {
-    let body = ChatBody::read(
+fn render(model: &Model, interface: ChatApiKind, body: &Value) -> String {
+    let body = PartlyParsedChatBody::read(
         interface,
         body.to_string().as_bytes(),
         &RequestLimits::default(),
@@ -163,7 +163,7 @@ fn layer_types_stay_known_when_the_tokenizer_fails_to_load() {
     assert!(library.get("next").is_err());
     assert!(library.known("m").is_none(), "evicted");
 
-    assert_eq!(library.hybrid_layers("m"), HybridLayers::States);
+    assert_eq!(library.hybrid_layers("m"), HybridLayerKind::States);
     assert_eq!(library.attention_chunk_size("m"), Some(8192));
     assert_eq!(library.attention_chunk_size("other"), None);
     assert_eq!(library.replayed_window("m"), Some(128));

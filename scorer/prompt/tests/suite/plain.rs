@@ -1,17 +1,22 @@
 //! The plain text that identifies a prompt when its model is unknown.
 
 use proptest::prelude::*;
-use proto_model::{BlockKey, TextSpace};
+use proto_model::{BlockKey, TextKeySpace};
 use scorer_prompt::{
-    BodyError, ChatBody, ChatInterface, CompletionRequest, PlainPrompt, RequestLimits,
+    BodyError, ChatApiKind, CompletionRequest, PartlyParsedChatBody, RequestLimits,
+    UntokenizedPromptBytes,
 };
 use serde_json::{Value, json};
 
-fn read(body: &[u8], limits: &RequestLimits, max: usize) -> Result<PlainPrompt, BodyError> {
-    ChatBody::read(ChatInterface::Completions, body, limits)?.into_plain(max)
+fn read(
+    body: &[u8],
+    limits: &RequestLimits,
+    max: usize,
+) -> Result<UntokenizedPromptBytes, BodyError> {
+    PartlyParsedChatBody::read(ChatApiKind::Completions, body, limits)?.into_plain(max)
 }
 
-fn chat(body: &Value) -> Result<PlainPrompt, BodyError> {
+fn chat(body: &Value) -> Result<UntokenizedPromptBytes, BodyError> {
     let body = body.to_string();
     read(body.as_bytes(), &RequestLimits::default(), usize::MAX)
 }
@@ -90,7 +95,7 @@ fn plain_prompt_of_a_completion_is_its_first_prompts_bytes() {
     let of = |body: Value, max| {
         let request =
             CompletionRequest::parse(body.to_string().as_bytes(), &RequestLimits::default());
-        let plain = PlainPrompt::of_completion(request.expect("valid"), max);
+        let plain = UntokenizedPromptBytes::of_completion(request.expect("valid"), max);
         (plain.bytes().to_vec(), plain.model().map(str::to_owned))
     };
     let all = usize::MAX;
@@ -110,7 +115,7 @@ fn plain_prompt_of_a_completion_is_its_first_prompts_bytes() {
         (b"a".to_vec(), None)
     );
 
-    let text = PlainPrompt::of_text("Hällo".to_owned(), 2);
+    let text = UntokenizedPromptBytes::of_text("Hällo".to_owned(), 2);
     assert_eq!(text.bytes(), b"H\xc3", "cut between bytes, not characters");
 }
 
@@ -190,7 +195,7 @@ fn plain_prompt_errors_name_the_invalid_field() {
 }
 
 fn keys(text: &[u8]) -> Vec<BlockKey> {
-    let space = TextSpace {
+    let space = TextKeySpace {
         model: "m",
         lora: None,
         salt: None,

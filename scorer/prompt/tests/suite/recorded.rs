@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use scorer_prompt::{
-    ChatBody, ChatInterface, Clock, CompletionRequest, Model, ModelFiles, RequestLimits,
+    ChatApiKind, Clock, CompletionRequest, Model, ModelFiles, PartlyParsedChatBody, RequestLimits,
     ServingSettings,
 };
 use serde_json::Value;
@@ -53,15 +53,15 @@ fn recorded_files() -> ModelFiles {
     ModelFiles::read(&Path::new(RECORDINGS).join("model")).unwrap()
 }
 
-fn chat(path: &str, body: &Value) -> Option<ChatBody> {
+fn chat(path: &str, body: &Value) -> Option<PartlyParsedChatBody> {
     let interface = match path {
-        "/v1/chat/completions" => ChatInterface::Completions,
-        "/v1/responses" => ChatInterface::Responses,
-        "/v1/messages" => ChatInterface::Messages,
+        "/v1/chat/completions" => ChatApiKind::Completions,
+        "/v1/responses" => ChatApiKind::Responses,
+        "/v1/messages" => ChatApiKind::Messages,
         _ => return None,
     };
     let body = body.to_string();
-    Some(ChatBody::read(interface, body.as_bytes(), &RequestLimits::default()).unwrap())
+    Some(PartlyParsedChatBody::read(interface, body.as_bytes(), &RequestLimits::default()).unwrap())
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub(crate) enum BodyFraming {
     Http,
 }
 
-pub(super) struct ReadBody {
+pub(super) struct BufferedRequestBody {
     /// Yields what the original body would have, including its error.
     pub(super) body: Body,
     pub(super) reservation: Reservation,
@@ -30,7 +30,7 @@ pub(super) async fn read(
     framing: BodyFraming,
     message_bytes_max: usize,
     limit: &Arc<ByteLimit>,
-) -> Result<ReadBody, OverloadCause> {
+) -> Result<BufferedRequestBody, OverloadCause> {
     let bytes_max = message_bytes_max.saturating_add(GRPC_PREFIX_BYTES);
     let content_length = body.size_hint().lower() as usize;
     let mut chunks = body.into_data_stream();
@@ -69,7 +69,7 @@ pub(super) async fn read(
     };
 
     let reservation = reservation.map_or_else(|| limit.reserve(0), Ok)?;
-    Ok(ReadBody { body, reservation })
+    Ok(BufferedRequestBody { body, reservation })
 }
 
 /// The size of a body with one gRPC message, or 0 until its prefix is complete.
@@ -152,7 +152,7 @@ mod tests {
         for chunk_bytes in [3, 7000, 20_000] {
             let body = Body::from_stream(in_chunks(&sent, chunk_bytes));
             let read = read(body, BodyFraming::Http, MESSAGE_BYTES_MAX, &limit);
-            let ReadBody { body, reservation } = read.await.unwrap();
+            let BufferedRequestBody { body, reservation } = read.await.unwrap();
 
             assert_eq!(reservation.bytes(), sent.len());
             assert!(to_bytes(body, usize::MAX).await.unwrap() == sent);

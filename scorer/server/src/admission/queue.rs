@@ -61,13 +61,13 @@ impl QueryArrival {
 }
 
 #[derive(Debug)]
-pub(super) struct FairQueryQueue {
+pub(super) struct SizeFairQueryQueue {
     pub(super) bytes: Arc<ByteLimit>,
     state: Mutex<FairQueueState>,
     waits: Histogram,
 }
 
-impl FairQueryQueue {
+impl SizeFairQueryQueue {
     pub(super) fn new(slots: usize, bytes_max: usize, waits: Histogram) -> Arc<Self> {
         let state = FairQueueState {
             slots,
@@ -126,7 +126,7 @@ type Verdict = Result<Instant, OverloadCause>;
 
 /// A place in the queue, which is given up when this is dropped.
 pub(super) struct PendingPermit {
-    queue: Arc<FairQueryQueue>,
+    queue: Arc<SizeFairQueryQueue>,
     class: usize,
     id: u64,
     arrived: Instant,
@@ -176,7 +176,7 @@ impl Drop for PendingPermit {
 /// Permission to use a thread. It passes to the next query when this is dropped.
 #[derive(Debug)]
 pub(crate) struct ThreadPermit {
-    queue: Arc<FairQueryQueue>,
+    queue: Arc<SizeFairQueryQueue>,
     class: usize,
     granted: Instant,
 }

@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Debug, Default)]
-pub(crate) struct OlderPickers(AtomicBool);
+pub(crate) struct OlderPickerSeenFlag(AtomicBool);
 
-impl OlderPickers {
+impl OlderPickerSeenFlag {
     pub(crate) fn set(&self, exist: bool) {
         self.0.store(exist, Ordering::Relaxed);
     }

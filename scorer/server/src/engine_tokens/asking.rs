@@ -21,9 +21,9 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::EngineBudget;
-use super::publishers::PublisherClients;
-use super::selection::EngineSelection;
+use super::budget::TokenizeConcurrencyLimits;
+use super::publishers::PublisherTokenizeClients;
+use super::selection::TokenizeEngineSelector;
 use crate::engines::{
     EngineTokens, Engines, PromptSizeClass, RenderRequest, Rendering, RenderingId, RequestHash,
     TokenizeClient, TokenizeError, TokenizeFailure, TokenizeHealth,
@@ -32,7 +32,7 @@ use crate::error::ScoreError;
 use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
 use crate::models::PreparedPrompt;
 use crate::resolve::{ModelNameResolver, ResolvedModelNames, model_in_body};
-use crate::scoring::ScoreOutcome;
+use crate::scoring::UnencodedScoreResponse;
 use crate::view::IndexReadView;
 
 /// The answer cache's memory limit and its initial number of entries.
@@ -55,7 +55,7 @@ impl EngineTokenizeReason {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         api: &str,
-        result: &Result<ScoreOutcome, ScoreError>,
+        result: &Result<UnencodedScoreResponse, ScoreError>,
     ) -> Option<Self> {
         if query.estimation.is_some() {
             return None;
@@ -83,7 +83,7 @@ pub(crate) struct EngineTokenizer {
     resolver: Arc<ModelNameResolver>,
     /// Gets the tokens that come too late for their query.
     inbox: Arc<ScoredPromptInbox>,
-    publishers: Arc<PublisherClients>,
+    publishers: Arc<PublisherTokenizeClients>,
     /// Counts the prompts, for the round-robin.
     rotation: AtomicUsize,
     cache: Cache<RequestHash, Arc<EngineTokens>, ByteWeighter>,
@@ -107,7 +107,7 @@ impl EngineTokenizer {
         results: Counters<1>,
     ) -> Self {
         Self {
-            publishers: Arc::new(PublisherClients::new(Arc::clone(&resolver.engines))),
+            publishers: Arc::new(PublisherTokenizeClients::new(Arc::clone(&resolver.engines))),
             resolver,
             inbox,
             rotation: AtomicUsize::new(0),
@@ -121,7 +121,7 @@ impl EngineTokenizer {
         &self.resolver.engines
     }
 
-    /// See [`PublisherClients::learn_version`].
+    /// See [`PublisherTokenizeClients::learn_version`].
     pub(crate) fn learn_version(&self, model: &str) {
         self.publishers.learn_version(model);
     }
@@ -132,7 +132,7 @@ impl EngineTokenizer {
 }
 
 /// A query, and the engines that can be asked for its tokens.
-pub(crate) struct EngineQuery {
+pub(crate) struct EngineTokenizeJob {
     tokenizer: Arc<EngineTokenizer>,
     query: Arc<ScoreQuery>,
     rendering: Option<Rendering>,
@@ -152,13 +152,13 @@ pub(super) struct EnginePrompt {
     class: PromptSizeClass,
 }
 
-enum NoTokens {
+enum NoTokensReason {
     Failed,
     /// No engine was asked, because the tokens would have come too late.
     Skipped,
 }
 
-impl EngineQuery {
+impl EngineTokenizeJob {
     /// `None` if no engine can be asked.
     pub(crate) fn new(
         tokenizer: &Arc<EngineTokenizer>,
@@ -172,7 +172,7 @@ impl EngineQuery {
         let model = &target.model;
         let rendering_id = engines.rendering_for(model, rendering);
 
-        let selection = EngineSelection {
+        let selection = TokenizeEngineSelector {
             engines,
             publishers: &tokenizer.publishers,
             rotation: tokenizer.rotation.fetch_add(1, Ordering::Relaxed),
@@ -209,7 +209,7 @@ impl EngineQuery {
     pub(crate) async fn tokenize(
         self: Arc<Self>,
         input: Input,
-        budget: &EngineBudget,
+        budget: &TokenizeConcurrencyLimits,
         max_wait: Duration,
     ) -> Option<ResolvedPrompt> {
         let deadline = Instant::now() + max_wait;
@@ -241,11 +241,11 @@ impl EngineQuery {
             tokenizer.count("late");
             return None;
         };
-        let answer = received.unwrap_or(Err(NoTokens::Failed));
+        let answer = received.unwrap_or(Err(NoTokensReason::Failed));
         tokenizer.count(match &answer {
             Ok(_) => "answered",
-            Err(NoTokens::Failed) => "failed",
-            Err(NoTokens::Skipped) => "skipped",
+            Err(NoTokensReason::Failed) => "failed",
+            Err(NoTokensReason::Skipped) => "skipped",
         });
         answer.ok()
     }
@@ -262,15 +262,15 @@ impl EngineQuery {
         self: &Arc<Self>,
         input: Input,
         deadline: Instant,
-    ) -> Result<ResolvedPrompt, NoTokens> {
-        let prompt = self.read(input).await.ok_or(NoTokens::Failed)?;
+    ) -> Result<ResolvedPrompt, NoTokensReason> {
+        let prompt = self.read(input).await.ok_or(NoTokensReason::Failed)?;
 
         let ask = async {
             self.admit(&prompt, deadline)?;
             let answer = self.ask(&prompt, deadline).await;
             answer
                 .map(|(_, tokens)| Arc::new(tokens))
-                .ok_or(NoTokens::Failed)
+                .ok_or(NoTokensReason::Failed)
         };
         let cache = &self.tokenizer.cache;
         let tokens = cache.get_or_insert_async(&prompt.hash, ask).await?;
@@ -287,12 +287,12 @@ impl EngineQuery {
                 lora: prompt.lora,
                 ..self.target.clone()
             },
-            prepared: prepared.map_err(|_| NoTokens::Failed)?,
+            prepared: prepared.map_err(|_| NoTokensReason::Failed)?,
         })
     }
 
     /// Spares the engines a prompt whose tokens nobody would use.
-    fn admit(&self, prompt: &EnginePrompt, deadline: Instant) -> Result<(), NoTokens> {
+    fn admit(&self, prompt: &EnginePrompt, deadline: Instant) -> Result<(), NoTokensReason> {
         let admitted = self.answers().latency.admit(prompt.class, deadline);
         let Err(expected) = admitted else {
             return Ok(());
@@ -304,7 +304,7 @@ impl EngineQuery {
         self.note(Err(TokenizeFailure::of_query(
             &TokenizeError::ExpectedLate(expected),
         )));
-        Err(NoTokens::Skipped)
+        Err(NoTokensReason::Skipped)
     }
 
     /// Whether an engine of the model has missed events and open questions, which late tokens answer too.

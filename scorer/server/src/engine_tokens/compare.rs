@@ -7,9 +7,9 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::TokenId;
 use tokio::time::Instant;
 
-use super::asking::{EngineQuery, EngineTokenizeReason, EngineTokenizer};
-use crate::engines::{IdentifiedEngine, Rendering, TokenMismatch, template_of};
-use crate::scoring::ScoreOutcome;
+use super::asking::{EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer};
+use crate::engines::{EngineAddressAndVersion, Rendering, TokenMismatch, template_of};
+use crate::scoring::UnencodedScoreResponse;
 
 /// How long a comparison goes on to further engines.
 const TRY_TIME: Duration = Duration::from_secs(15);
@@ -20,7 +20,7 @@ pub(crate) fn compare_tokens(
     query: &Arc<ScoreQuery>,
     rendering: Option<&Rendering>,
     input: Input,
-    outcome: &ScoreOutcome,
+    outcome: &UnencodedScoreResponse,
     ours: Vec<TokenId>,
 ) {
     let engines = tokenizer.engines();
@@ -28,7 +28,7 @@ pub(crate) fn compare_tokens(
     let Some(Ok(loaded)) = engines.models.library().known(&model) else {
         return;
     };
-    let Some(engine_query) = EngineQuery::new(
+    let Some(engine_query) = EngineTokenizeJob::new(
         tokenizer,
         query,
         rendering,
@@ -65,7 +65,7 @@ pub(crate) fn compare_tokens(
             theirs.ids.truncate(ours.len());
         }
 
-        let identified = IdentifiedEngine::new(client.address(), version);
+        let identified = EngineAddressAndVersion::new(client.address(), version);
         let template = template_of(&engines.models, &model, &loaded);
         match TokenMismatch::first(&ours, &theirs.ids, identified, template) {
             None => comparisons.count("same"),

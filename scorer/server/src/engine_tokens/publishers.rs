@@ -23,7 +23,7 @@ const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const VERSION_CHECK_ENGINES: usize = 3;
 
 #[derive(Debug)]
-pub(super) struct PublisherClients {
+pub(super) struct PublisherTokenizeClients {
     engines: Arc<Engines>,
     /// Each with the time of its making.
     clients: Mutex<HashMap<SocketAddr, (Arc<TokenizeClient>, Instant)>>,
@@ -31,7 +31,7 @@ pub(super) struct PublisherClients {
     version_checks: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl PublisherClients {
+impl PublisherTokenizeClients {
     pub(super) fn new(engines: Arc<Engines>) -> Self {
         Self {
             engines,
@@ -91,7 +91,7 @@ impl PublisherClients {
 }
 
 /// Gives the library the version of the first of the model's engines that tells it.
-async fn check_version(publishers: Arc<PublisherClients>, model: String) {
+async fn check_version(publishers: Arc<PublisherTokenizeClients>, model: String) {
     let engines = &publishers.engines;
     let addresses = addresses(engines, &model, &[], None).unwrap_or_default();
     for address in addresses.into_iter().take(VERSION_CHECK_ENGINES) {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use proto_api::{Candidate, ScoreQuery};
 
-use super::publishers::{self, PublisherClients};
+use super::publishers::{self, PublisherTokenizeClients};
 use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenizeClient, TokenizeError};
 use crate::resolve::ResolvedModelNames;
 use crate::view::IndexReadView;
@@ -24,9 +24,9 @@ use crate::view::IndexReadView;
 /// The most engines among which one prompt's engine is chosen.
 const CHOICES_MAX: usize = 4;
 
-pub(super) struct EngineSelection<'a> {
+pub(super) struct TokenizeEngineSelector<'a> {
     pub(super) engines: &'a Engines,
-    pub(super) publishers: &'a PublisherClients,
+    pub(super) publishers: &'a PublisherTokenizeClients,
     /// The position of the round-robin.
     pub(super) rotation: usize,
     pub(super) target: &'a ResolvedModelNames,
@@ -36,7 +36,7 @@ pub(super) struct EngineSelection<'a> {
     pub(super) includes_publishers: bool,
 }
 
-impl EngineSelection<'_> {
+impl TokenizeEngineSelector<'_> {
     /// The next engines of a round-robin that are not paused. An error says why none may be asked.
     pub(super) fn clients(&self) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let served = self.engines.served();

@@ -17,12 +17,12 @@ use crate::models::Models;
 
 /// An engine as a finding names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct IdentifiedEngine {
+pub(crate) struct EngineAddressAndVersion {
     address: SocketAddr,
     version: Engine,
 }
 
-impl IdentifiedEngine {
+impl EngineAddressAndVersion {
     pub(crate) fn new(address: SocketAddr, version: Engine) -> Self {
         Self { address, version }
     }
@@ -43,7 +43,7 @@ pub(crate) fn template_of(models: &Models, model: &str, loaded: &LoadedModel) ->
 /// prompt except the two tokens at that position.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TokenMismatch {
-    identified: IdentifiedEngine,
+    identified: EngineAddressAndVersion,
     template: String,
     /// The length of the common prefix.
     same: usize,
@@ -57,7 +57,7 @@ impl TokenMismatch {
     pub(crate) fn first(
         ours: &[TokenId],
         theirs: &[TokenId],
-        identified: IdentifiedEngine,
+        identified: EngineAddressAndVersion,
         template: String,
     ) -> Option<Self> {
         let same = ours.iter().zip(theirs).take_while(|(a, b)| a == b).count();
@@ -105,7 +105,7 @@ impl SeenTokenMismatch {
 
 /// Samples requests for comparison and records the results.
 #[derive(Debug)]
-pub(crate) struct TokenComparisons {
+pub(crate) struct TokenComparisonSampler {
     share: f64,
     requests: AtomicU64,
     /// One comparison at a time.
@@ -115,7 +115,7 @@ pub(crate) struct TokenComparisons {
     compared: Counters<1>,
 }
 
-impl TokenComparisons {
+impl TokenComparisonSampler {
     pub(crate) fn new(share: f64) -> Self {
         Self {
             share,
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn comparison_sampling_matches_the_configured_share() {
         for (share, drawn) in [(0.0, 0), (0.01, 10), (0.5, 500), (1.0, 1000)] {
-            let comparisons = TokenComparisons::new(share);
+            let comparisons = TokenComparisonSampler::new(share);
             assert_eq!(
                 (0..1000).filter(|_| comparisons.sample()).count(),
                 drawn,
@@ -202,8 +202,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn token_difference_expires_unless_it_recurs() {
-        let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
-        let comparisons = TokenComparisons::new(1.0);
+        let identified =
+            EngineAddressAndVersion::new("127.0.0.1:1".parse().unwrap(), Engine::default());
+        let comparisons = TokenComparisonSampler::new(1.0);
         for _ in 0..2 {
             let difference = TokenMismatch::first(&[1], &[2], identified, String::new()).unwrap();
             comparisons.record_difference("m", difference);
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn the_first_different_token_is_found() {
-        let identified = IdentifiedEngine::new("127.0.0.1:1".parse().unwrap(), Engine::default());
+        let identified =
+            EngineAddressAndVersion::new("127.0.0.1:1".parse().unwrap(), Engine::default());
         let first = |ours: &[TokenId], theirs: &[TokenId]| {
             let found = TokenMismatch::first(ours, theirs, identified, String::new())?;
             Some((found.same, found.ours, found.theirs))

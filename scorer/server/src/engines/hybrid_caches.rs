@@ -5,13 +5,13 @@ use hashbrown::HashMap;
 
 /// What the engines of one model say of their caches.
 #[derive(Debug, Default)]
-pub(crate) struct HybridCaches {
+pub(crate) struct HybridCacheFlags {
     /// By their [`names_in_events`].
     pub(crate) by_address: HashMap<String, bool>,
     pub(crate) is_any_hybrid: bool,
 }
 
-impl HybridCaches {
+impl HybridCacheFlags {
     pub(crate) fn of<'a>(engines: impl Iterator<Item = &'a EngineDescription>) -> Self {
         let mut caches = Self::default();
         for engine in engines {

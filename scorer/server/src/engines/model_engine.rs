@@ -13,7 +13,7 @@ use super::clients::TokenizeClient;
 use super::described::PoolMembership;
 use super::probe_record::ProbeRecord;
 use super::renderings::{RENDERINGS_MAX, RenderingId, rules_of};
-use super::template::ProbedTemplate;
+use super::template::ChatTemplateFingerprint;
 
 /// One model at one revision and run of a vLLM or SGLang. A restart makes a new one, which is probed.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl ModelEngine {
         self.membership != PoolMembership::Former
     }
 
-    pub(crate) fn template(&self) -> Option<ProbedTemplate> {
+    pub(crate) fn template(&self) -> Option<ChatTemplateFingerprint> {
         self.probes
             .lock()
             .result

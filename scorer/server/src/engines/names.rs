@@ -25,7 +25,7 @@ const STORED_NAMES_MAX: usize = 16;
 
 /// What an engine calls one base model.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ListedNames {
+pub(super) struct BaseModelNames {
     pub(super) base: String,
     /// In the engine's order.
     pub(super) names: Vec<String>,
@@ -33,7 +33,7 @@ pub(super) struct ListedNames {
     pub(super) root: Option<String>,
 }
 
-/// Engines with the same [`ListedNames`].
+/// Engines with the same [`BaseModelNames`].
 #[derive(Debug, Default)]
 struct EnginesWithSameNames {
     count: usize,
@@ -91,12 +91,12 @@ fn has_address(groups: &[Arc<EnginesWithSameNames>], address: &str) -> bool {
 /// Collects the engines' lists for a [`NameTable`].
 #[derive(Default)]
 pub(super) struct NameTableBuilder {
-    groups: BTreeMap<ListedNames, EnginesWithSameNames>,
+    groups: BTreeMap<BaseModelNames, EnginesWithSameNames>,
     parents: HashMap<String, BTreeSet<String>>,
 }
 
 impl NameTableBuilder {
-    pub(super) fn add_engine(&mut self, names: ListedNames, engine: &EngineDescription) {
+    pub(super) fn add_engine(&mut self, names: BaseModelNames, engine: &EngineDescription) {
         let group = self.groups.entry(names).or_default();
         group.count += 1;
         group
@@ -138,7 +138,7 @@ impl NameTableBuilder {
 }
 
 /// For each name, the groups of engines that list it.
-type Listings<'a> = HashMap<&'a str, Vec<(&'a ListedNames, &'a Arc<EnginesWithSameNames>)>>;
+type Listings<'a> = HashMap<&'a str, Vec<(&'a BaseModelNames, &'a Arc<EnginesWithSameNames>)>>;
 
 /// One part for each stored name that the engines of a base name may have. The largest come first.
 fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelEngineGroup>> {
@@ -190,7 +190,7 @@ fn possible_parts(name: &str, listings: &Listings<'_>) -> Vec<Arc<ModelEngineGro
     parts.into_iter().map(Arc::new).collect()
 }
 
-impl ListedNames {
+impl BaseModelNames {
     /// Each with its [`ModelEngineGroup::position`].
     fn possible_stored_names<'a>(&'a self, queried: &'a str) -> BTreeMap<&'a str, Option<usize>> {
         let first_names = self.names.iter().take(STORED_NAMES_MAX).map(String::as_str);

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::template::ProbedTemplate;
+use super::template::ChatTemplateFingerprint;
 
 /// The probes of one model at one run of an engine.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(crate) struct ProbeRecord {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProbeResult {
-    pub(crate) template: ProbedTemplate,
+    pub(crate) template: ChatTemplateFingerprint,
     /// The first probe that differs, as the text of a finding.
     pub(crate) difference: Option<String>,
 }

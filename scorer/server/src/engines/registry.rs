@@ -14,16 +14,16 @@ use scorer_replica::{KnownPublisher, Replicas};
 
 use super::adapters::{AdapterPaths, KnownAdapters, adapter_paths};
 use super::agreement::TokenizationAgreement;
-use super::comparisons::TokenComparisons;
+use super::comparisons::TokenComparisonSampler;
 use super::described::{DescribedEngines, PoolMembership};
 use super::model_engine::ApiKeyPolicy;
 use super::names::ModelEngineGroup;
 use super::other_hashes::EnginesWithUnknownHashes;
 use super::renderings::{Rendering, RenderingId, Renderings};
 use super::served::ServedModels;
-use super::template::ProbedTemplate;
-use super::unreported::SilentPublishers;
-use crate::compat::OlderPickers;
+use super::template::ChatTemplateFingerprint;
+use super::unreported::PublishersWithUnreportedBlocks;
+use crate::compat::OlderPickerSeenFlag;
 use crate::models::{ModelCatalog, ModelSettings, Models};
 use crate::peers::PeerSamples;
 use crate::settings::EngineSettings;
@@ -43,12 +43,12 @@ pub struct Engines {
     /// Until then, a scorer without descriptions expects some.
     descriptions_due: Mutex<Option<Instant>>,
     served: RwLock<Arc<ServedModels>>,
-    unreported_blocks: RwLock<Arc<SilentPublishers>>,
+    unreported_blocks: RwLock<Arc<PublishersWithUnreportedBlocks>>,
     other_hashes: RwLock<Arc<EnginesWithUnknownHashes>>,
     adapters: RwLock<KnownAdapters>,
-    pub(crate) older_pickers: OlderPickers,
+    pub(crate) older_pickers: OlderPickerSeenFlag,
     pub(crate) agreement: TokenizationAgreement,
-    pub(crate) comparisons: TokenComparisons,
+    pub(crate) comparisons: TokenComparisonSampler,
 }
 
 impl Engines {
@@ -62,9 +62,9 @@ impl Engines {
             other_hashes: RwLock::default(),
             adapters: RwLock::default(),
             peers: Arc::default(),
-            older_pickers: OlderPickers::default(),
+            older_pickers: OlderPickerSeenFlag::default(),
             agreement: TokenizationAgreement::default(),
-            comparisons: TokenComparisons::new(settings.compared),
+            comparisons: TokenComparisonSampler::new(settings.compared),
             settings,
             models,
             replicas,
@@ -91,11 +91,11 @@ impl Engines {
         Arc::clone(&self.served.read())
     }
 
-    pub(crate) fn unreported_blocks(&self) -> Arc<SilentPublishers> {
+    pub(crate) fn unreported_blocks(&self) -> Arc<PublishersWithUnreportedBlocks> {
         Arc::clone(&self.unreported_blocks.read())
     }
 
-    pub(crate) fn set_unreported_blocks(&self, found: SilentPublishers) {
+    pub(crate) fn set_unreported_blocks(&self, found: PublishersWithUnreportedBlocks) {
         *self.unreported_blocks.write() = Arc::new(found);
     }
 
@@ -427,7 +427,11 @@ impl Engines {
     }
 
     /// That of `rendering`, or else that of most of the model's engines.
-    pub(crate) fn template(&self, model: &str, rendering: Option<&Rendering>) -> ProbedTemplate {
+    pub(crate) fn template(
+        &self,
+        model: &str,
+        rendering: Option<&Rendering>,
+    ) -> ChatTemplateFingerprint {
         if let Some(rendering) = rendering {
             return rendering.template;
         }

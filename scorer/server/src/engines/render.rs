@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, Hash, RandomState};
 use axum::body::Bytes;
 use proto_api::Input;
 use proto_model::{MediaItem, TokenId};
-use scorer_prompt::{ChatBody, ChatInterface, Engine, RequestLimits};
+use scorer_prompt::{ChatApiKind, Engine, PartlyParsedChatBody, RequestLimits};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -155,11 +155,11 @@ impl RenderRequest {
     /// A responses or messages body as SGLang converts it; `None` for other engines and bodies.
     fn chat_of_sglang(&self, engine: Engine) -> Option<Map<String, Value>> {
         let interface = match (engine, self.render) {
-            (Engine::Sglang(_), RESPONSES) => ChatInterface::Responses,
-            (Engine::Sglang(_), MESSAGES) => ChatInterface::Messages,
+            (Engine::Sglang(_), RESPONSES) => ChatApiKind::Responses,
+            (Engine::Sglang(_), MESSAGES) => ChatApiKind::Messages,
             _ => return None,
         };
-        let body = ChatBody::read(interface, &self.body, &self.limits).ok()?;
+        let body = PartlyParsedChatBody::read(interface, &self.body, &self.limits).ok()?;
         body.into_completions_body(engine).ok()
     }
 

@@ -14,7 +14,7 @@ use hashbrown::HashMap;
 use scorer_prompt::Engine;
 
 use super::names::ModelEngineGroup;
-use super::template::ProbedTemplate;
+use super::template::ChatTemplateFingerprint;
 
 /// Bounds the work for one prompt. Engines of rarer versions get the most common rules of their kind.
 pub(super) const RENDERINGS_MAX: usize = 8;
@@ -23,7 +23,7 @@ pub(super) const RENDERINGS_MAX: usize = 8;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RenderingId {
     pub(crate) rules: Engine,
-    pub(crate) template: ProbedTemplate,
+    pub(crate) template: ChatTemplateFingerprint,
 }
 
 /// The renderings of one model.
@@ -39,7 +39,7 @@ pub(crate) struct Renderings {
 #[derive(Debug, Clone)]
 pub(crate) struct Rendering {
     pub(crate) rules: Engine,
-    pub(crate) template: ProbedTemplate,
+    pub(crate) template: ChatTemplateFingerprint,
     all: Arc<Renderings>,
     pub(crate) part: Option<Arc<ModelEngineGroup>>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Rendering {
 impl From<Engine> for RenderingId {
     /// With the scorer's own template.
     fn from(rules: Engine) -> Self {
-        let template = ProbedTemplate::default();
+        let template = ChatTemplateFingerprint::default();
         Self { rules, template }
     }
 }

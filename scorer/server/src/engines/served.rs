@@ -9,9 +9,9 @@ use common_engine::{EngineDescription, ModelList, ServedModel};
 use super::aliases::EngineAliases;
 use super::cache_sizes::ReportedSizes;
 use super::described::{DescribedEngines, PoolMembership};
-use super::hybrid_caches::HybridCaches;
+use super::hybrid_caches::HybridCacheFlags;
 use super::model_engine::{ApiKeyPolicy, ModelEngine, differences_of, renderings_of};
-use super::names::{ListedNames, NameTable, NameTableBuilder};
+use super::names::{BaseModelNames, NameTable, NameTableBuilder};
 use super::renderings::Renderings;
 use super::urls::EngineUrls;
 use crate::models::{ModelCatalog, Models};
@@ -41,7 +41,7 @@ pub(crate) struct BaseModel {
     /// The probes that differ, as the texts of a finding.
     pub(super) differences: Vec<String>,
     pub(crate) renderings: Arc<Renderings>,
-    pub(crate) hybrid_caches: Arc<HybridCaches>,
+    pub(crate) hybrid_caches: Arc<HybridCacheFlags>,
 }
 
 impl BaseModel {
@@ -124,7 +124,7 @@ impl ServedModels {
             served.is_mixed |= base.renderings.are_several();
 
             let descriptions = base.engines.iter().map(|engine| &*engine.description);
-            base.hybrid_caches = Arc::new(HybridCaches::of(descriptions));
+            base.hybrid_caches = Arc::new(HybridCacheFlags::of(descriptions));
         }
         served
     }
@@ -192,7 +192,7 @@ fn root_of(model: &ServedModel) -> Option<&str> {
     model.root.as_deref().filter(|root| !root.is_empty())
 }
 
-fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> ListedNames {
+fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> BaseModelNames {
     // Among several configured names, one with a tokenizer counts.
     let configured = group
         .iter()
@@ -200,7 +200,7 @@ fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> ListedNames {
         .min_by_key(|(model, _)| model.source.is_none());
 
     let own_name = |name: &str| catalog.own_name(name).to_owned();
-    ListedNames {
+    BaseModelNames {
         base: configured
             .map_or(&group[0].id, |(model, _)| &model.name)
             .clone(),

@@ -11,14 +11,14 @@ pub(crate) const APIS: [&str; 4] = ["chat", "responses", "messages", "completion
 
 /// Equal for engines that answer all probes alike. The default is the scorer's own template.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ProbedTemplate {
+pub(crate) struct ChatTemplateFingerprint {
     /// A hash of the answers that the scorer cannot reproduce.
     fingerprint: u64,
     /// Whether the scorer has made other tokens of a probe, in the order of [`APIS`].
     differs: [bool; APIS.len()],
 }
 
-impl ProbedTemplate {
+impl ChatTemplateFingerprint {
     /// `ours` is `None` if the scorer cannot tokenise the probe.
     pub(crate) fn add(&mut self, probe: &Probe, ours: Option<&[TokenId]>, theirs: &[TokenId]) {
         if ours == Some(theirs) {

@@ -8,17 +8,19 @@ use proto_model::{Cursor, Publisher};
 use scorer_replica::KnownPublisher;
 
 #[derive(Debug, Default)]
-pub(crate) struct SilentPublishers(pub(crate) HashMap<Arc<Publisher>, IndexDuringSilence>);
+pub(crate) struct PublishersWithUnreportedBlocks(
+    pub(crate) HashMap<Arc<Publisher>, SilentPublisherIndexPosition>,
+);
 
 /// What the index had of a publisher while its engine cached without events.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct IndexDuringSilence {
+pub(crate) struct SilentPublisherIndexPosition {
     pub(crate) cursor: Cursor,
     /// The index had blocks, and the engine went on serving for long enough to evict some.
     pub(crate) has_missed_evictions: bool,
 }
 
-impl SilentPublishers {
+impl PublishersWithUnreportedBlocks {
     /// The highest trust that the publisher can have until its engine restarts.
     #[inline]
     pub(crate) fn trust_max(&self, known: &KnownPublisher) -> Trust {

@@ -1,8 +1,8 @@
-//! A tower layer that passes a gRPC port's calls to [`FailedCalls`], which counts the failures.
+//! A tower layer that passes a gRPC port's calls to [`FailedCallCounters`], which counts the failures.
 
 use std::task::{Context, Poll};
 
-use common_server::failed_calls::FailedCalls;
+use common_server::failed_calls::FailedCallCounters;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use proto_api::{Failure, FailureKind};
@@ -13,7 +13,7 @@ use tower::{Layer, Service};
 use super::headers;
 
 #[derive(Clone)]
-pub(super) struct FailureCountLayer(pub(super) FailedCalls);
+pub(super) struct FailureCountLayer(pub(super) FailedCallCounters);
 
 impl<S> Layer<S> for FailureCountLayer {
     type Service = CountedService<S>;
@@ -27,7 +27,7 @@ impl<S> Layer<S> for FailureCountLayer {
 #[derive(Clone)]
 pub(super) struct CountedService<S> {
     inner: S,
-    calls: FailedCalls,
+    calls: FailedCallCounters,
 }
 
 impl<S> Service<Request<Body>> for CountedService<S>

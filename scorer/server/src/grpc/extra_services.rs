@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use common_server::admin::Readiness;
-use common_server::failed_calls::FailedCalls;
+use common_server::failed_calls::FailedCallCounters;
 use common_server::listener::ListenerSettings;
 use common_server::port::BoundPort;
 use futures::future::BoxFuture;
 use proto_api::{Failure, FailureKind};
 use tokio_util::sync::CancellationToken;
 
-use super::failures::GrpcError;
+use super::failures::GrpcSetupError;
 use super::health::{PortHealth, ReadinessLevel};
 use super::port::GrpcPort;
 use super::settings::GrpcSettings;
@@ -27,7 +27,7 @@ pub struct ExtraServices {
     /// The process's readiness, which the port's health service reports.
     pub readiness: Readiness,
     /// The process's counters of failed calls.
-    pub failed_calls: FailedCalls,
+    pub failed_calls: FailedCallCounters,
 }
 
 impl ExtraServices {
@@ -37,7 +37,7 @@ impl ExtraServices {
         port: BoundPort,
         settings: GrpcSettings,
         stop: CancellationToken,
-    ) -> BoxFuture<'static, Result<(), GrpcError>> {
+    ) -> BoxFuture<'static, Result<(), GrpcSetupError>> {
         let readiness = self.readiness;
         let health_condition = move || {
             if readiness.report().ready {

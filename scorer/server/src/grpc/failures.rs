@@ -8,7 +8,7 @@ use tonic::body::Body;
 use tonic::codegen::http::Response;
 
 #[derive(Debug, thiserror::Error)]
-pub enum GrpcError {
+pub enum GrpcSetupError {
     #[error("reflection descriptors cannot be read")]
     Reflection(#[from] tonic_reflection::server::Error),
     #[error("{stores} stores given for {replicas} replicas; give one for each, in the same order")]

@@ -13,12 +13,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common_server::access::AllowedClients;
-use common_server::failed_calls::FailedCalls;
-use common_server::guard::{RequestTimeout, catch_panics};
+use common_server::failed_calls::FailedCallCounters;
+use common_server::guard::{RequestTimeoutLayer, catch_panics};
 use common_server::http2::Http2Settings;
 use common_server::listener::{Connection, ListenerSettings};
 use common_server::port::BoundPort;
-use common_server::telemetry::TraceRequests;
+use common_server::telemetry::RequestTracingLayer;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use http::Request;
@@ -35,7 +35,7 @@ use tonic_reflection::server::Builder;
 use tower::ServiceBuilder;
 
 use super::counting::FailureCountLayer;
-use super::failures::{GrpcError, failed, timed_out};
+use super::failures::{GrpcSetupError, failed, timed_out};
 use super::headers;
 use super::health::PortHealth;
 use super::settings::GrpcSettings;
@@ -53,7 +53,7 @@ pub(super) struct GrpcPort {
     pub(super) names: Vec<&'static str>,
     pub(super) health: Arc<PortHealth>,
     pub(super) has_reflection: bool,
-    pub(super) failed_calls: FailedCalls,
+    pub(super) failed_calls: FailedCallCounters,
     /// Answers a call whose handler has panicked.
     pub(super) on_panic: Arc<dyn Fn() -> Failure + Send + Sync>,
     pub(super) connections_max: usize,
@@ -65,7 +65,7 @@ pub(super) struct GrpcPort {
 
 impl GrpcPort {
     /// Serves until the stop, and then until all connections have ended.
-    pub(super) async fn serve(mut self, port: BoundPort) -> Result<(), GrpcError> {
+    pub(super) async fn serve(mut self, port: BoundPort) -> Result<(), GrpcSetupError> {
         self.add_standard_services()?;
 
         let mut connections = JoinSet::new();
@@ -83,8 +83,8 @@ impl GrpcPort {
     }
 
     /// Adds health, both versions of reflection, and the answer for any other service.
-    fn add_standard_services(&mut self) -> Result<(), GrpcError> {
-        let timeout = RequestTimeout {
+    fn add_standard_services(&mut self) -> Result<(), GrpcSetupError> {
+        let timeout = RequestTimeoutLayer {
             limit: self.settings.arrival,
             refusal: |limit| failed(timed_out(limit)),
         };
@@ -173,7 +173,7 @@ impl GrpcPort {
             .grpc_server()
             .layer(ServiceBuilder::new().map_request(note_client))
             .layer(FailureCountLayer(self.failed_calls.clone()))
-            .layer(TraceRequests)
+            .layer(RequestTracingLayer)
             .layer(access)
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
             .layer(catch_panics(move || failed(on_panic())))

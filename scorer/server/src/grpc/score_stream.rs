@@ -13,7 +13,7 @@ use common_server::long_waits::LongWaitLimiter;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto_api::v1::ScoreRequest;
-use proto_api::{EncodedAnswer, EncodedRequest, Failure, InvalidQuery, ScoreQuery};
+use proto_api::{EncodedScoreRequest, EncodedScoreResponse, Failure, InvalidQuery, ScoreQuery};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -33,12 +33,12 @@ const READ_AHEAD_REQUESTS: usize = 2048;
 pub(super) struct ScoreResponseStream {
     scorer: Arc<Scorer>,
     /// `None` after the last request, or after one that cannot be read.
-    requests: Option<BoxStream<'static, Result<EncodedRequest, Status>>>,
+    requests: Option<BoxStream<'static, Result<EncodedScoreRequest, Status>>>,
     read_ahead: VecDeque<ReadAheadRequest>,
     read_ahead_bytes: usize,
     /// Each query has a task, because this stream is not polled while its client reads nothing. A
     /// query that is not polled would keep its slot.
-    running: JoinSet<Result<EncodedAnswer, Failure>>,
+    running: JoinSet<Result<EncodedScoreResponse, Failure>>,
     /// Ends the stream when the other requests have their answers.
     error: Option<Status>,
     waits: Arc<LongWaitLimiter>,
@@ -47,7 +47,7 @@ pub(super) struct ScoreResponseStream {
 }
 
 struct ReadAheadRequest {
-    request: EncodedRequest,
+    request: EncodedScoreRequest,
     arrival: QueryArrival,
     /// Without one, nothing more is read until this request has started.
     reservation: Option<Reservation>,
@@ -56,7 +56,7 @@ struct ReadAheadRequest {
 impl ScoreResponseStream {
     pub(super) fn open(
         scorer: Arc<Scorer>,
-        requests: BoxStream<'static, Result<EncodedRequest, Status>>,
+        requests: BoxStream<'static, Result<EncodedScoreRequest, Status>>,
     ) -> Result<Self, Failure> {
         Ok(Self {
             _permit: scorer.open_stream()?,
@@ -103,7 +103,7 @@ impl ScoreResponseStream {
             && newest.is_none_or(|read| read.reservation.is_some())
     }
 
-    fn next_to_start(&mut self) -> Option<(EncodedRequest, QueryArrival)> {
+    fn next_to_start(&mut self) -> Option<(EncodedScoreRequest, QueryArrival)> {
         if self.running.len() >= self.scorer.settings().per_stream {
             return None;
         }
@@ -116,9 +116,9 @@ impl ScoreResponseStream {
     /// Queues a request, or returns its refusal.
     fn start(
         &mut self,
-        request: EncodedRequest,
+        request: EncodedScoreRequest,
         arrival: QueryArrival,
-    ) -> Result<Option<EncodedAnswer>, Failure> {
+    ) -> Result<Option<EncodedScoreResponse>, Failure> {
         let query = StreamQuery {
             scorer: Arc::clone(&self.scorer),
             waits: Arc::clone(&self.waits),
@@ -148,7 +148,7 @@ impl ScoreResponseStream {
 }
 
 impl Stream for ScoreResponseStream {
-    type Item = Result<EncodedAnswer, Status>;
+    type Item = Result<EncodedScoreResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
@@ -188,8 +188,8 @@ impl StreamQuery {
     async fn answer(
         self,
         queued: QueuedQuery,
-        request: EncodedRequest,
-    ) -> Result<EncodedAnswer, Failure> {
+        request: EncodedScoreRequest,
+    ) -> Result<EncodedScoreResponse, Failure> {
         let work = async { Ok(self.score(request.into_decoded()?).await) };
         let work = isolate_panic(self.scorer.metrics(), work);
 
@@ -200,7 +200,7 @@ impl StreamQuery {
         }
     }
 
-    async fn score(&self, request: ScoreRequest) -> EncodedAnswer {
+    async fn score(&self, request: ScoreRequest) -> EncodedScoreResponse {
         let query = if request.request_id.is_empty() {
             Err(InvalidQuery::RequestIdMissing.into())
         } else {
@@ -218,7 +218,7 @@ impl StreamQuery {
     }
 
     /// The response for a failure that the scorer has not counted.
-    fn failed(&self, failure: &Failure) -> EncodedAnswer {
+    fn failed(&self, failure: &Failure) -> EncodedScoreResponse {
         count_failure(&self.scorer, failure, self.arrival);
         failure.on_stream(self.request_id.clone()).into()
     }

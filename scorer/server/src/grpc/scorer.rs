@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use proto_api::encoded::scorer_server::Scorer as ScorerRpc;
-use proto_api::{EncodedAnswer, EncodedRequest, ScoreQuery};
+use proto_api::{EncodedScoreRequest, EncodedScoreResponse, ScoreQuery};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::queued::arrival_of;
@@ -16,8 +16,8 @@ use crate::metrics::Rpc;
 impl ScorerRpc for GrpcService {
     async fn score(
         &self,
-        request: Request<EncodedRequest>,
-    ) -> Result<Response<EncodedAnswer>, Status> {
+        request: Request<EncodedScoreRequest>,
+    ) -> Result<Response<EncodedScoreResponse>, Status> {
         let arrival = arrival_of(&request);
         let mut request = request.into_inner().into_decoded()?;
         let request_id = std::mem::take(&mut request.request_id);
@@ -31,7 +31,7 @@ impl ScorerRpc for GrpcService {
 
     async fn score_stream(
         &self,
-        requests: Request<Streaming<EncodedRequest>>,
+        requests: Request<Streaming<EncodedScoreRequest>>,
     ) -> Result<Response<ScoreResponseStream>, Status> {
         // On shutdown no more requests are read, but those already read are answered.
         let stopped = self.stop.clone().cancelled_owned();

@@ -1,15 +1,15 @@
-//! Writes a `ScoreResponse` as JSON. As in [`proto_api::EncodedAnswer`], the fields that
+//! Writes a `ScoreResponse` as JSON. As in [`proto_api::EncodedScoreResponse`], the fields that
 //! consecutive endpoints share are serialised once.
 
 use proto_api::v1::EndpointScore;
 use serde::ser::Error as _;
 use serde_json::{Error, Result, to_string, to_writer};
 
-use crate::scoring::{ScoreOutcome, ScoredEndpoint};
+use crate::scoring::{ScoredEndpoint, UnencodedScoreResponse};
 
 const USUAL_ENDPOINT_BYTES: usize = 384;
 
-pub(super) fn to_json(mut outcome: ScoreOutcome, request_id: String) -> Result<Vec<u8>> {
+pub(super) fn to_json(mut outcome: UnencodedScoreResponse, request_id: String) -> Result<Vec<u8>> {
     let answer = to_string(&outcome.take_answer(request_id))?;
     let mut rest = answer.as_str();
 

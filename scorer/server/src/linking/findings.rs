@@ -10,7 +10,7 @@ use std::time::Duration;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
-use scorer_replica::{KnownPublisher, ReplicaContent, UnlinkedPublisher};
+use scorer_replica::{KnownPublisher, PublisherWithParkedBlocks, ReplicaContent};
 
 use crate::engines::Engines;
 
@@ -78,7 +78,7 @@ fn cause_of(
     engines: &Engines,
     content: &ReplicaContent,
     known: &KnownPublisher,
-    unlinked: &UnlinkedPublisher,
+    unlinked: &PublisherWithParkedBlocks,
 ) -> Option<UnlinkedCause> {
     let attempts = unlinked.attempts;
     if attempts.keyless_since?.elapsed() < PARKED_MIN || known.statuses_while_parked < TRIES_MIN {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_model::linking::{HashScheme, PromptChain};
+use proto_model::linking::{HashScheme, PromptKeysAndHashes};
 use proto_model::{KeySpace, Lora};
 use scorer_prompt::LibraryError;
 use scorer_replica::{QuestionsVersion, Replicas};
@@ -30,13 +30,13 @@ const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct RecentPrompts {
     /// None is empty.
-    pub(super) groups: Vec<PromptGroup>,
+    pub(super) groups: Vec<ModelAdapterPrompts>,
     /// Oldest first.
-    unread: VecDeque<WaitingPrompt>,
+    unread: VecDeque<PromptAwaitingTokenizer>,
 }
 
 /// The prompts of one model and adapter.
-pub(super) struct PromptGroup {
+pub(super) struct ModelAdapterPrompts {
     /// The stored name.
     pub(super) model: String,
     pub(super) lora: Option<Lora>,
@@ -60,11 +60,11 @@ pub(super) struct PromptSearchProgress {
     pub(super) searched: [QuestionsVersion; 3],
     /// A paused search among the unusual schemes: the questions at its start, and the schemes left.
     pub(super) unusual: Option<(QuestionsVersion, Range<usize>)>,
-    pub(super) keys: Option<Arc<PromptChain>>,
-    pub(super) hashed: Vec<(HashScheme, Vec<Arc<PromptChain>>)>,
+    pub(super) keys: Option<Arc<PromptKeysAndHashes>>,
+    pub(super) hashed: Vec<(HashScheme, Vec<Arc<PromptKeysAndHashes>>)>,
 }
 
-struct WaitingPrompt {
+struct PromptAwaitingTokenizer {
     seen_at: Instant,
     read_at: Instant,
     prompt: Box<UnresolvedPrompt>,
@@ -77,7 +77,7 @@ impl RecentPrompts {
             match prompt {
                 SeenPrompt::Read(prompt) => self.add(replicas, seen_at, prompt),
                 SeenPrompt::Unread(prompt) => {
-                    self.unread.push_back(WaitingPrompt {
+                    self.unread.push_back(PromptAwaitingTokenizer {
                         seen_at,
                         read_at: seen_at,
                         prompt,
@@ -134,7 +134,7 @@ impl RecentPrompts {
         let mut groups = self.groups.iter_mut();
         match groups.find(|group| group.model == model && group.lora == lora) {
             Some(group) => group.prompts.push_back(prompt),
-            None => self.groups.push(PromptGroup {
+            None => self.groups.push(ModelAdapterPrompts {
                 model,
                 lora,
                 prompts: VecDeque::from([prompt]),
@@ -146,7 +146,8 @@ impl RecentPrompts {
     /// Drops the oldest prompts of the largest groups, so that a busy model leaves a quiet one its own.
     /// Returns how many it has dropped.
     fn keep_limits(&mut self) -> u64 {
-        let bytes_of = |group: &PromptGroup| group.prompts.iter().map(RecentPrompt::bytes).sum();
+        let bytes_of =
+            |group: &ModelAdapterPrompts| group.prompts.iter().map(RecentPrompt::bytes).sum();
         let mut bytes: Vec<usize> = self.groups.iter().map(bytes_of).collect();
         let bytes_max = BYTES_MAX.saturating_sub(self.unread_bytes());
 
@@ -236,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    fn group(model: &str, prompts: usize, bytes_each: usize) -> PromptGroup {
+    fn group(model: &str, prompts: usize, bytes_each: usize) -> ModelAdapterPrompts {
         let prompt = |_| RecentPrompt {
             seen_at: Instant::now(),
             prepared: PreparedPrompt::Keys(KeyList {
@@ -247,7 +248,7 @@ mod tests {
             }),
             spaces: Vec::new(),
         };
-        PromptGroup {
+        ModelAdapterPrompts {
             model: model.to_owned(),
             lora: None,
             prompts: (0..prompts).map(prompt).collect(),

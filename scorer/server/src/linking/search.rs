@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use proto_api::KeyForm;
 use proto_model::engine::EngineHasher;
-use proto_model::linking::{HashScheme, LinkPrompt, PromptChain};
+use proto_model::linking::{HashScheme, PromptKeysAndHashes, PromptToLink};
 use proto_model::{Ancestry, Lora, Profile, Publisher, Scope};
 use scorer_replica::{QuestionsVersion, ReplicaContent, SpaceQuestionSummary};
 
 use super::budget::CpuBudget;
-use super::recent::{PromptGroup, PromptSearchProgress, RecentPrompt, RecentPrompts};
+use super::recent::{ModelAdapterPrompts, PromptSearchProgress, RecentPrompt, RecentPrompts};
 use crate::engines::Engines;
 use crate::inbox::ScoredPromptInbox;
 use crate::models::{ModelCatalog, PreparedPrompt, TokenPrompt};
@@ -61,7 +61,7 @@ pub(super) struct FoundAncestors {
     publisher: Arc<Publisher>,
     scope: Scope,
     /// All engines of a fleet may ask about one system prompt, and then share its chain.
-    chain: Arc<PromptChain>,
+    chain: Arc<PromptKeysAndHashes>,
     blocks: Range<usize>,
 }
 
@@ -221,7 +221,7 @@ impl<'a> KeySpaceSearch<'a> {
     fn all(
         engines: &Engines,
         catalog: &'a ModelCatalog,
-        group: &PromptGroup,
+        group: &ModelAdapterPrompts,
         stage: HashSchemeStage,
         found_schemes: &'a [HashScheme],
         until: Instant,
@@ -319,7 +319,7 @@ impl<'a> KeySpaceSearch<'a> {
     /// so every scheme is tried on a common system prompt.
     fn continue_unusual(
         &self,
-        prompt: &LinkPrompt<'_>,
+        prompt: &PromptToLink<'_>,
         work: &mut PromptSearchProgress,
         next_scheme: &mut usize,
         slice: &mut TimeSliceResult,
@@ -348,7 +348,7 @@ impl<'a> KeySpaceSearch<'a> {
 
     fn search_by_hashes(
         &self,
-        prompt: &LinkPrompt<'_>,
+        prompt: &PromptToLink<'_>,
         scheme: &HashScheme,
         work: &mut PromptSearchProgress,
         slice: &mut TimeSliceResult,
@@ -404,10 +404,10 @@ impl<'a> KeySpaceSearch<'a> {
 
     fn chains(
         &self,
-        prompt: &LinkPrompt<'_>,
+        prompt: &PromptToLink<'_>,
         scheme: &HashScheme,
         work: &mut PromptSearchProgress,
-    ) -> Vec<Arc<PromptChain>> {
+    ) -> Vec<Arc<PromptKeysAndHashes>> {
         if let Some((_, chains)) = work.hashed.iter().find(|(known, _)| known == scheme) {
             return chains.clone();
         }
@@ -446,8 +446,8 @@ impl<'a> KeySpaceSearch<'a> {
     /// tokens, so one search settles whether any scheme fits its publisher.
     fn answer_with_hashes(
         &self,
-        mut prompt: LinkPrompt<'_>,
-        keys: &PromptChain,
+        mut prompt: PromptToLink<'_>,
+        keys: &PromptKeysAndHashes,
         slice: &mut TimeSliceResult,
     ) {
         let space = &self.asked.space;
@@ -473,7 +473,7 @@ impl<'a> KeySpaceSearch<'a> {
             .note_mismatches(&self.asked, keys, depth);
     }
 
-    fn keys_of(&self, prepared: &PreparedPrompt) -> PromptChain {
+    fn keys_of(&self, prepared: &PreparedPrompt) -> PromptKeysAndHashes {
         let space = &self.asked.space;
         match prepared {
             PreparedPrompt::Tokens(prompt) => self.link_prompt(prompt).keys_only(),
@@ -484,13 +484,13 @@ impl<'a> KeySpaceSearch<'a> {
                 if space.profile == Profile::Content && list.form == KeyForm::Local {
                     fill_from_keys(space, list, &mut keys);
                 }
-                PromptChain::new(keys, Vec::new())
+                PromptKeysAndHashes::new(keys, Vec::new())
             }
         }
     }
 
-    fn link_prompt<'p>(&'p self, prompt: &'p TokenPrompt) -> LinkPrompt<'p> {
-        LinkPrompt {
+    fn link_prompt<'p>(&'p self, prompt: &'p TokenPrompt) -> PromptToLink<'p> {
+        PromptToLink {
             space: &self.asked.space,
             tokens: prompt.text.ids(),
             salt: prompt.extras.salt.as_ref(),
@@ -502,7 +502,7 @@ impl<'a> KeySpaceSearch<'a> {
 
     fn answer(
         &self,
-        chain: &Arc<PromptChain>,
+        chain: &Arc<PromptKeysAndHashes>,
         scheme: Option<&HashScheme>,
         slice: &mut TimeSliceResult,
     ) {

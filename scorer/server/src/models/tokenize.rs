@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use proto_api::{
-    Document, Failure, FailureKind, Input, KeyList, MisplacedInput, PromptExtent, limits,
+    Document, Failure, FailureKind, Input, KeyList, MisplacedInputError, PromptExtent, limits,
 };
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
-    Body, BodyError, ChatBody, ChatInterface, CompletionPrompt, CompletionRequest, Engine,
-    LibraryError, Model, ModelLibrary, PlainPrompt, PromptError, PromptText, RequestLimits,
-    TokenizeOptions, with_causes,
+    Body, BodyError, ChatApiKind, CompletionPrompt, CompletionRequest, Engine, LibraryError, Model,
+    ModelLibrary, PartlyParsedChatBody, PartlyTokenizedPrompt, PromptError, RequestLimits,
+    TokenizeOptions, UntokenizedPromptBytes, with_causes,
 };
 
 /// The models' tokenizers and templates, and the limits on their input.
@@ -26,7 +26,7 @@ pub struct PromptTokenizers {
 pub(crate) enum ParsedInput {
     Text(String),
     /// A chat of any interface, with the input's field name for errors.
-    Chat(&'static str, Box<ChatBody>),
+    Chat(&'static str, Box<PartlyParsedChatBody>),
     Completion(Box<CompletionRequest>),
     Tokens(Vec<TokenId>),
     Keys(KeyList),
@@ -43,7 +43,7 @@ pub(crate) enum PreparedPrompt {
 /// The token ids of a prompt's prefix, and the other inputs of its block keys.
 #[derive(Debug)]
 pub(crate) struct TokenPrompt {
-    pub(crate) text: Box<PromptText>,
+    pub(crate) text: Box<PartlyTokenizedPrompt>,
     /// The model that tokenises the rest, and the input's field name for errors. `None` if the
     /// caller sent token ids.
     tokenizer: Option<(Arc<Model>, &'static str)>,
@@ -56,7 +56,7 @@ pub(crate) struct TokenPrompt {
 impl TokenPrompt {
     /// A whole prompt that the engine may find in its cache.
     fn new(
-        text: PromptText,
+        text: PartlyTokenizedPrompt,
         tokenizer: Option<(Arc<Model>, &'static str)>,
         extras: PromptExtras,
     ) -> Self {
@@ -89,7 +89,7 @@ impl PreparedPrompt {
         extras: PromptExtras,
         bypasses_cache: bool,
     ) -> Result<Self, PromptsError> {
-        let mut prompt = TokenPrompt::new(PromptText::of_ids(ids), None, extras);
+        let mut prompt = TokenPrompt::new(PartlyTokenizedPrompt::of_ids(ids), None, extras);
         prompt.bypasses_cache = bypasses_cache;
         prompt.tokenize(usize::MAX)?;
         Ok(Self::Tokens(prompt))
@@ -210,9 +210,9 @@ impl PromptTokenizers {
             Input::Tokens(ids) => return Ok(ParsedInput::Tokens(ids)),
             Input::Keys(keys) => return Ok(ParsedInput::Keys(keys)),
             Input::Completion(bytes) => (None, bytes),
-            Input::Chat(bytes) => (Some(ChatInterface::Completions), bytes),
-            Input::Responses(bytes) => (Some(ChatInterface::Responses), bytes),
-            Input::Messages(bytes) => (Some(ChatInterface::Messages), bytes),
+            Input::Chat(bytes) => (Some(ChatApiKind::Completions), bytes),
+            Input::Responses(bytes) => (Some(ChatApiKind::Responses), bytes),
+            Input::Messages(bytes) => (Some(ChatApiKind::Messages), bytes),
         };
 
         let body = Body {
@@ -220,7 +220,7 @@ impl PromptTokenizers {
             document: document.take(),
         };
         let parsed = match interface {
-            Some(interface) => ChatBody::of_body(interface, body, &self.limits)
+            Some(interface) => PartlyParsedChatBody::of_body(interface, body, &self.limits)
                 .map(|chat| ParsedInput::Chat(field, Box::new(chat))),
             None => CompletionRequest::of_body(body, &self.limits)
                 .map(|request| ParsedInput::Completion(Box::new(request))),
@@ -235,7 +235,7 @@ impl PromptTokenizers {
         input: Input,
         document: &Document,
         max_bytes: usize,
-    ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
+    ) -> Result<(UntokenizedPromptBytes, PromptExtent), PromptsError> {
         let kind = input.kind();
         let parsed = self.parse(input, document)?;
 
@@ -246,13 +246,16 @@ impl PromptTokenizers {
         }
 
         let plain = match parsed {
-            ParsedInput::Text(text) => PlainPrompt::of_text(text, max_bytes),
+            ParsedInput::Text(text) => UntokenizedPromptBytes::of_text(text, max_bytes),
             ParsedInput::Chat(field, body) => body
                 .into_plain(max_bytes)
                 .map_err(|error| PromptsError::Body { field, error })?,
             ParsedInput::Completion(request) => {
                 let extent = extent_of(&request);
-                return Ok((PlainPrompt::of_completion(*request, max_bytes), extent));
+                return Ok((
+                    UntokenizedPromptBytes::of_completion(*request, max_bytes),
+                    extent,
+                ));
             }
             ParsedInput::Tokens(_) | ParsedInput::Keys(_) => {
                 return Err(PromptsError::NoText(kind));
@@ -272,10 +275,12 @@ impl PromptTokenizers {
     ) -> Result<PreparedPrompt, PromptsError> {
         let prompt = match parsed {
             ParsedInput::Keys(keys) => return Ok(PreparedPrompt::Keys(keys)),
-            ParsedInput::Tokens(ids) => TokenPrompt::new(PromptText::of_ids(ids), None, extras),
+            ParsedInput::Tokens(ids) => {
+                TokenPrompt::new(PartlyTokenizedPrompt::of_ids(ids), None, extras)
+            }
             // Needs no tokenizer, and an engine would give no tokens for it.
             ParsedInput::Text(text) if text.is_empty() => {
-                TokenPrompt::new(PromptText::of_ids(Vec::new()), None, extras)
+                TokenPrompt::new(PartlyTokenizedPrompt::of_ids(Vec::new()), None, extras)
             }
             ParsedInput::Text(text) => self.prepare_text(model, rules, text, extras)?,
             ParsedInput::Chat(field, body) => {
@@ -314,7 +319,7 @@ impl PromptTokenizers {
         model: &str,
         rules: Engine,
         field: &'static str,
-        body: ChatBody,
+        body: PartlyParsedChatBody,
         extras: PromptExtras,
     ) -> Result<TokenPrompt, PromptsError> {
         // A fault of the body is reported before a missing tokenizer.
@@ -373,7 +378,11 @@ impl PromptTokenizers {
                     ids = model.truncate(ids, options).map_err(failed)?;
                     is_truncated = ids.len() < given && !options.truncate_right;
                 }
-                TokenPrompt::new(PromptText::of_kept_ids(ids, is_truncated), None, extras)
+                TokenPrompt::new(
+                    PartlyTokenizedPrompt::of_kept_ids(ids, is_truncated),
+                    None,
+                    extras,
+                )
             }
         };
 
@@ -422,7 +431,7 @@ pub enum PromptsError {
         error: BodyError,
     },
     #[error(transparent)]
-    Misplaced(MisplacedInput),
+    Misplaced(MisplacedInputError),
     #[error("{field} has no tokens")]
     Prompt {
         field: &'static str,
@@ -440,7 +449,7 @@ impl PromptsError {
     pub(crate) fn or_misplaced(self, body: &[u8]) -> Self {
         match self {
             Self::Body { field, .. } => {
-                MisplacedInput::find(field, body).map_or(self, Self::Misplaced)
+                MisplacedInputError::find(field, body).map_or(self, Self::Misplaced)
             }
             _ => self,
         }

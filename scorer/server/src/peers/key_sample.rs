@@ -35,7 +35,7 @@ pub(super) struct LocalKeySample {
     /// The holders of events. Routes are left out: they also lead to peers, which would then find
     /// their own keys here.
     holders: HashMap<StoreHolder, HolderKeys>,
-    listed: ListedKeys,
+    listed: PublishedSampleKeys,
     spaces: BTreeSet<KeySpace>,
     spaces_changed_at: u64,
     /// For each store, whether its earlier keys have all been copied.
@@ -53,7 +53,7 @@ struct HolderKeys {
 
 /// The keys of the heard holders, which is what readers get.
 #[derive(Debug)]
-struct ListedKeys {
+struct PublishedSampleKeys {
     /// The number of holders of each key.
     holders: HashMap<u32, u32>,
     /// The keys that came or went, up to `position`.
@@ -70,7 +70,7 @@ impl LocalKeySample {
             keys_max,
             has_overflowed: false,
             holders: HashMap::new(),
-            listed: ListedKeys {
+            listed: PublishedSampleKeys {
                 holders: HashMap::new(),
                 changes: VecDeque::new(),
                 position,
@@ -306,7 +306,7 @@ impl LocalKeySample {
     }
 }
 
-impl ListedKeys {
+impl PublishedSampleKeys {
     /// Sorted. `None` if the changes after that position are not known.
     fn changed_since(&self, after: u64) -> Option<Vec<u32>> {
         let behind = usize::try_from(self.position.checked_sub(after)?).ok()?;

@@ -52,7 +52,7 @@ pub struct KeySampler {
 
 /// The part of the sample that comes from one store, until its next snapshot.
 #[derive(Debug, Clone)]
-struct StoreSample {
+struct StoreSampleUpdater {
     store: usize,
     content: Weak<ReplicaContent>,
     sample: Arc<Mutex<LocalKeySample>>,
@@ -131,7 +131,7 @@ impl KeySampler {
         loop {
             let content = replica.content();
             let replaced = content.replaced();
-            let part = StoreSample {
+            let part = StoreSampleUpdater {
                 store,
                 content: Arc::downgrade(&content),
                 sample: Arc::clone(&self.sample),
@@ -180,7 +180,7 @@ impl KeySampler {
     }
 }
 
-impl StoreSample {
+impl StoreSampleUpdater {
     /// Removes the store's holders. Readers and other stores wait for only one holder at a time.
     async fn forget(&self) {
         let holders = self.sample.lock().begin_copy(self.store);
@@ -232,7 +232,7 @@ impl StoreSample {
     }
 }
 
-impl DeltaObserver for StoreSample {
+impl DeltaObserver for StoreSampleUpdater {
     fn applied(&self, deltas: &[Delta]) {
         if let Some(content) = self.content.upgrade() {
             let block_size = |holder, medium| largest_block(&content, holder, medium);

@@ -69,7 +69,7 @@ struct SampleCopy {
 
 /// The model of a query, as peers are searched for it.
 #[derive(Default)]
-pub(crate) struct WantedModel<'a> {
+pub(crate) struct QueriedModelNames<'a> {
     /// The queried name, and its aliases.
     pub(crate) names: Vec<&'a str>,
     /// The stored name here. It counts at peers that do not tell its names, such as those of 0.2.0.
@@ -122,7 +122,7 @@ impl SampleCopy {
     /// A space may come twice.
     fn spaces_of<'a>(
         &'a self,
-        wanted: &'a WantedModel<'a>,
+        wanted: &'a QueriedModelNames<'a>,
     ) -> impl Iterator<Item = &'a Arc<KeySpace>> {
         let guessed = wanted
             .stored_here
@@ -218,7 +218,7 @@ impl PeerSample {
         self.copy.read().is_unheard
     }
 
-    pub(crate) fn status(&self, names: &WantedModel<'_>) -> v1::PeerStanding {
+    pub(crate) fn status(&self, names: &QueriedModelNames<'_>) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
         let state = match copy.read_at {
@@ -238,7 +238,7 @@ impl PeerSample {
     }
 
     pub(crate) fn stats(&self) -> v1::PeerStats {
-        let status = self.status(&WantedModel::default());
+        let status = self.status(&QueriedModelNames::default());
         let copy = self.copy.read();
         v1::PeerStats {
             cluster: status.cluster,
@@ -255,7 +255,7 @@ impl PeerSample {
 
     pub(crate) fn spaces(
         &self,
-        names: &WantedModel<'_>,
+        names: &QueriedModelNames<'_>,
         fits: impl Fn(&KeySpace) -> bool,
     ) -> Vec<Arc<KeySpace>> {
         self.copy
@@ -328,7 +328,7 @@ impl PeerSamples {
     }
 
     pub(crate) fn know_model(&self, model: &str) -> bool {
-        let wanted = WantedModel {
+        let wanted = QueriedModelNames {
             names: vec![model],
             stored_here: None,
         };

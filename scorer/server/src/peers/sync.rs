@@ -6,8 +6,8 @@ mod gateways;
 mod scorers;
 mod source;
 
-pub use gateways::{GatewaySource, PeerGateways};
-pub use scorers::ScorerSource;
+pub use gateways::{GatewaySampleSource, PeerGateways};
+pub use scorers::ScorerSampleSource;
 pub use source::{SampleFailure, SampleSource};
 
 use std::pin::pin;

@@ -167,7 +167,7 @@ fn unknown(replicas: &Replicas, cluster: &str) -> RouteError {
 }
 
 /// An endpoint as a request names it, and the directory of its store.
-pub(super) struct NamedEndpoint<'a> {
+pub(super) struct EndpointDirectoryLookup<'a> {
     directory: &'a PublisherDirectory,
     /// The name as answers would list it.
     listed: Endpoint,
@@ -175,7 +175,7 @@ pub(super) struct NamedEndpoint<'a> {
     own: Endpoint,
 }
 
-impl<'a> NamedEndpoint<'a> {
+impl<'a> EndpointDirectoryLookup<'a> {
     pub(super) fn new(
         directory: &'a PublisherDirectory,
         replica: &Replica,

@@ -7,14 +7,14 @@ mod shared_names;
 pub use scored_endpoint::ScoredEndpoint;
 
 pub(crate) use scored_endpoint::BlockFormat;
-pub(crate) use shared_names::SharedAddresses;
+pub(crate) use shared_names::AddressesInSeveralClusters;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use hashbrown::HashSet;
 use proto_api::v1::{EndpointScore, ScoreResponse};
-use proto_api::{Candidate, EncodedAnswer, PromptExtent, ScoreQuery, limits};
+use proto_api::{Candidate, EncodedScoreResponse, PromptExtent, ScoreQuery, limits};
 use proto_model::{Medium, Publisher};
 use scorer_replica::{KnownPublisher, PublisherDirectory, ReplicaContent, Replicas};
 
@@ -22,12 +22,12 @@ use super::lookup::HolderMatch;
 use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
 use crate::settings::Weights;
-use crate::trust::TrustInputs;
+use crate::trust::EngineTrustEvidence;
 use crate::view::{IndexReadView, Warnings};
 use matched::{EndpointMatch, MatchedBlocks};
 
 #[derive(Debug)]
-pub struct ScoreOutcome {
+pub struct UnencodedScoreResponse {
     /// Best first.
     pub scored_endpoints: Vec<ScoredEndpoint>,
     /// The rest of the answer. Its `endpoints` are empty until they are made from `scored_endpoints`.
@@ -36,7 +36,7 @@ pub struct ScoreOutcome {
     pub(crate) aliases: Vec<Candidate>,
 }
 
-impl ScoreOutcome {
+impl UnencodedScoreResponse {
     /// `request_id` is the request's.
     pub fn into_response(mut self, request_id: String) -> ScoreResponse {
         let mut answer = self.take_answer(request_id);
@@ -50,9 +50,11 @@ impl ScoreOutcome {
         answer
     }
 
-    pub(crate) fn into_encoded(mut self, request_id: String) -> EncodedAnswer {
-        let mut answer =
-            EncodedAnswer::with_capacity(self.take_answer(request_id), self.scored_endpoints.len());
+    pub(crate) fn into_encoded(mut self, request_id: String) -> EncodedScoreResponse {
+        let mut answer = EncodedScoreResponse::with_capacity(
+            self.take_answer(request_id),
+            self.scored_endpoints.len(),
+        );
         for (shared, run) in self.runs() {
             answer.add_run(&shared, run.iter().map(ScoredEndpoint::identity));
         }
@@ -97,7 +99,7 @@ impl ScoreOutcome {
 
 /// The inputs of a score besides the matched blocks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ScoreBasis<'a> {
+pub(crate) struct WeightsAndPromptLength<'a> {
     pub(crate) weights: &'a Weights,
     /// Tokens of the whole prompt, if known.
     pub(crate) prompt_tokens: Option<u32>,
@@ -105,7 +107,7 @@ pub(crate) struct ScoreBasis<'a> {
     pub(crate) keys: u32,
 }
 
-impl ScoreBasis<'_> {
+impl WeightsAndPromptLength<'_> {
     pub(super) fn score(&self, held: &MatchedBlocks, block_size: u32) -> f64 {
         let size = f64::from(block_size);
         let prompt = match self.prompt_tokens {
@@ -128,7 +130,7 @@ impl ScoreBasis<'_> {
 pub(crate) fn score_matches(
     directory: &PublisherDirectory,
     found: &[HolderMatch<'_>],
-    basis: &ScoreBasis<'_>,
+    basis: &WeightsAndPromptLength<'_>,
 ) -> Vec<ScoredEndpoint> {
     let scored = |best: &EndpointMatch<'_>| {
         let format = BlockFormat::from(best.space);
@@ -145,7 +147,7 @@ pub(crate) fn score_matches(
 pub(crate) struct ScoreListBuilder<'a> {
     candidates: &'a CandidateSet<'a>,
     /// `None` for estimates, which rest on no events.
-    trust: Option<&'a TrustInputs<'a>>,
+    trust: Option<&'a EngineTrustEvidence<'a>>,
     /// Whether endpoints that hold nothing are listed, too.
     lists_unmatched: bool,
     /// For each of the query's own candidates, whether any store knows it. The best holders follow
@@ -158,7 +160,7 @@ pub(crate) struct ScoreListBuilder<'a> {
 impl<'a> ScoreListBuilder<'a> {
     pub(crate) fn new(
         candidates: &'a CandidateSet<'a>,
-        trust: Option<&'a TrustInputs<'a>>,
+        trust: Option<&'a EngineTrustEvidence<'a>>,
         query: &ScoreQuery,
         warnings: Warnings,
     ) -> Self {
@@ -262,7 +264,7 @@ impl<'a> ScoreListBuilder<'a> {
         replicas: &Replicas,
         query: &ScoreQuery,
         view: IndexReadView,
-    ) -> ScoreOutcome {
+    ) -> UnencodedScoreResponse {
         if replicas.may_share_names() {
             shared_names::deduplicate(
                 &view.directories(),
@@ -274,7 +276,7 @@ impl<'a> ScoreListBuilder<'a> {
 
         let freshness = view.into_freshness();
         let aliases = query.candidates.iter().filter(|name| name.is_alias());
-        ScoreOutcome {
+        UnencodedScoreResponse {
             aliases: aliases.cloned().collect(),
             scored_endpoints: self.scored_endpoints,
             answer: ScoreResponse {

@@ -11,12 +11,12 @@ use std::borrow::Cow;
 
 use proto_api::v1::Profile;
 use proto_api::{Estimation, Input, ScoreQuery, limits};
-use proto_model::{BlockKey, PromptExtras, Source, TextSpace};
+use proto_model::{BlockKey, PromptExtras, Source, TextKeySpace};
 use scorer_replica::{KnownPublisher, Replicas};
 
-use super::answer::{BlockFormat, ScoreListBuilder, ScoreOutcome, ScoredEndpoint};
+use super::answer::{BlockFormat, ScoreListBuilder, ScoredEndpoint, UnencodedScoreResponse};
 use super::keys::RouteKeyLists;
-use super::lookup::{self, BestHolders, IndexQuery};
+use super::lookup::{self, BestHolderSelector, IndexQuery};
 use crate::candidates::CandidateSet;
 use crate::error::ScoreError;
 use crate::models::{ModelCatalog, Models};
@@ -36,7 +36,7 @@ impl Estimator<'_> {
         input: Input,
         query: &ScoreQuery,
         estimation: Estimation,
-    ) -> Result<ScoreOutcome, ScoreError> {
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let (plain, extent) = self
@@ -58,7 +58,7 @@ impl Estimator<'_> {
         let catalog = self.models.catalog();
         let (model, lora) = configured_name(&catalog, named, lora)?;
 
-        let space = TextSpace {
+        let space = TextKeySpace {
             model: &model,
             lora: lora.as_deref(),
             salt: salt.as_ref().or_else(|| plain.cache_salt()),
@@ -80,12 +80,12 @@ impl Estimator<'_> {
         query: &ScoreQuery,
         block_bytes: u32,
         keys: &[BlockKey],
-    ) -> ScoreOutcome {
+    ) -> UnencodedScoreResponse {
         let view = IndexReadView::of(self.replicas);
         let mut warnings = Warnings::default();
         view.warn(&mut warnings);
 
-        let best = BestHolders::new(query, None, self.weights)
+        let best = BestHolderSelector::new(query, None, self.weights)
             .map(|best| best.look_up_keys(&view, keys).into_candidates());
         let named = best
             .as_ref()

@@ -11,8 +11,8 @@ use proto_api::v1::{self, RouteKeys};
 use proto_api::{KeyForm, KeyList, limits};
 use proto_model::engine::EngineHasher;
 use proto_model::{
-    BlockKey, ContentChain, Coverage, EngineHash, Extras, KeySpace, LocalHash, MultimodalKeyForm,
-    Profile, content_keys, engine_keys, sglang_keys,
+    BlockKey, ContentChainHasher, Coverage, EngineHash, Extras, KeySpace, LocalHash,
+    MultimodalKeyForm, Profile, content_keys, engine_keys, sglang_keys,
 };
 use scorer_prompt::ModelLibrary;
 
@@ -23,7 +23,7 @@ use crate::view::Warnings;
 
 /// One way to compute the prompt's keys.
 #[derive(Debug, Clone)]
-pub(crate) struct KeyPlan {
+pub(crate) struct BlockKeyScheme {
     pub(crate) space: Arc<KeySpace>,
     pub(super) form: MultimodalKeyForm,
 }
@@ -33,7 +33,7 @@ pub(crate) fn plans(
     target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
     prepared: &PreparedPrompt,
-) -> Result<Vec<KeyPlan>, ScoreError> {
+) -> Result<Vec<BlockKeyScheme>, ScoreError> {
     match prepared {
         PreparedPrompt::Tokens(prompt) => token_plans(target, spaces, prompt),
         PreparedPrompt::Keys(_) if are_engine_hashes(prepared) => engine_hash_plans(target, spaces),
@@ -49,7 +49,7 @@ fn token_plans(
     target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
     prompt: &TokenPrompt,
-) -> Result<Vec<KeyPlan>, ScoreError> {
+) -> Result<Vec<BlockKeyScheme>, ScoreError> {
     let hasher = target
         .configured
         .as_ref()
@@ -87,7 +87,7 @@ fn token_plans(
         } else {
             &forms
         };
-        plans.extend(forms.iter().map(|form| KeyPlan {
+        plans.extend(forms.iter().map(|form| BlockKeyScheme {
             space: Arc::clone(space),
             form: *form,
         }));
@@ -105,12 +105,12 @@ fn token_plans(
 fn engine_hash_plans(
     target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
-) -> Result<Vec<KeyPlan>, ScoreError> {
+) -> Result<Vec<BlockKeyScheme>, ScoreError> {
     let mut scopes = BTreeSet::new();
     let mut plans = Vec::new();
     for space in spaces {
         if space.profile == Profile::Engine && scopes.insert(space.scope().0) {
-            plans.push(KeyPlan {
+            plans.push(BlockKeyScheme {
                 space: Arc::clone(space),
                 form: MultimodalKeyForm::default(),
             });
@@ -129,7 +129,7 @@ fn key_list_plans(
     target: &ResolvedModelNames,
     spaces: &[Arc<KeySpace>],
     keys: &KeyList,
-) -> Result<Vec<KeyPlan>, ScoreError> {
+) -> Result<Vec<BlockKeyScheme>, ScoreError> {
     if spaces.is_empty() {
         return Ok(Vec::new());
     }
@@ -149,7 +149,7 @@ fn key_list_plans(
         // Finished keys carry their scope, so one plan finds them all.
         let scope = if are_finished { 0 } else { space.scope().0 };
         if scopes.insert(scope) {
-            plans.push(KeyPlan {
+            plans.push(BlockKeyScheme {
                 space: Arc::clone(space),
                 form: MultimodalKeyForm::default(),
             });
@@ -192,16 +192,21 @@ fn block_size_of_keys(
 }
 
 /// What a prompt's keys are made from.
-pub(crate) struct BlockKeyInputs<'a> {
+pub(crate) struct PromptKeySource<'a> {
     pub(crate) target: &'a ResolvedModelNames,
     pub(crate) prepared: &'a PreparedPrompt,
     pub(crate) cache: &'a KeyCache,
     pub(crate) library: &'a ModelLibrary,
 }
 
-impl BlockKeyInputs<'_> {
+impl PromptKeySource<'_> {
     /// Replaces `out` by the prompt's keys under the plan.
-    pub(crate) fn fill(&self, plan: &KeyPlan, warnings: &mut Warnings, out: &mut Vec<BlockKey>) {
+    pub(crate) fn fill(
+        &self,
+        plan: &BlockKeyScheme,
+        warnings: &mut Warnings,
+        out: &mut Vec<BlockKey>,
+    ) {
         match self.prepared {
             PreparedPrompt::Tokens(prompt) => self.fill_from_tokens(plan, prompt, warnings, out),
             PreparedPrompt::Keys(keys) => fill_from_keys(&plan.space, keys, out),
@@ -210,7 +215,7 @@ impl BlockKeyInputs<'_> {
 
     fn fill_from_tokens(
         &self,
-        plan: &KeyPlan,
+        plan: &BlockKeyScheme,
         prompt: &TokenPrompt,
         warnings: &mut Warnings,
         out: &mut Vec<BlockKey>,
@@ -248,7 +253,7 @@ pub(crate) fn fill_from_keys(space: &KeySpace, keys: &KeyList, out: &mut Vec<Blo
             out.extend(hashes.map(|hash| scope.engine_key(hash)));
         }
         KeyForm::Local => {
-            let mut chain = ContentChain::root();
+            let mut chain = ContentChainHasher::root();
             let chained = keys
                 .values
                 .iter()

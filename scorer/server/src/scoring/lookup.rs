@@ -8,7 +8,7 @@ mod matches;
 mod reuse;
 mod trace;
 
-pub(crate) use best_holders::{BestHolders, tie_seed};
+pub(crate) use best_holders::{BestHolderSelector, tie_seed};
 pub(crate) use index_query::{HolderMatch, IndexQuery};
 pub(crate) use reuse::ReuseLimits;
 pub(crate) use trace::CacheMissTracer;
@@ -18,10 +18,10 @@ use std::cell::RefCell;
 use proto_model::BlockKey;
 use scorer_index::Match;
 
-use super::keys::{BlockKeyInputs, KeyPlan, RouteKeyLists};
+use super::keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
 use crate::view::{IndexReadView, Warnings};
 use matches::{LookupBuffers, add_matches};
-use trace::TraceInputs;
+use trace::PromptMatchesInStore;
 
 thread_local! {
     static WORKSPACE: RefCell<LookupBuffers> = RefCell::default();
@@ -32,8 +32,8 @@ thread_local! {
 /// and `tracer`.
 pub(crate) fn lookup<'plan>(
     queries: &[IndexQuery<'_>],
-    plans: &'plan [KeyPlan],
-    source: &BlockKeyInputs<'_>,
+    plans: &'plan [BlockKeyScheme],
+    source: &PromptKeySource<'_>,
     mut route_keys: Option<&mut RouteKeyLists>,
     mut tracer: Option<&mut CacheMissTracer<'_>>,
     warnings: &mut Warnings,
@@ -53,7 +53,7 @@ pub(crate) fn lookup<'plan>(
                 add_matches(query, plan, source, workspace, found);
 
                 if let Some(tracer) = &mut tracer {
-                    let traced = TraceInputs {
+                    let traced = PromptMatchesInStore {
                         store,
                         query,
                         plan,
@@ -75,8 +75,8 @@ pub(crate) fn lookup<'plan>(
 /// one may have had it.
 pub(crate) fn knows_last(
     queries: &[IndexQuery<'_>],
-    plans: &[KeyPlan],
-    source: &BlockKeyInputs<'_>,
+    plans: &[BlockKeyScheme],
+    source: &PromptKeySource<'_>,
     tracer: Option<&CacheMissTracer<'_>>,
 ) -> bool {
     WORKSPACE.with_borrow_mut(|LookupBuffers { keys, scratch }| {
@@ -93,13 +93,13 @@ pub(crate) fn knows_last(
     })
 }
 
-impl BestHolders<'_> {
+impl BestHolderSelector<'_> {
     /// Looks the prompt up among all holders, under every plan.
     pub(super) fn look_up(
         mut self,
         view: &IndexReadView,
-        plans: &[KeyPlan],
-        source: &BlockKeyInputs<'_>,
+        plans: &[BlockKeyScheme],
+        source: &PromptKeySource<'_>,
     ) -> Self {
         let stores = self.named(view);
         WORKSPACE.with_borrow_mut(|workspace| {

@@ -20,8 +20,8 @@ use proto_api::v1::{PrefixTrace, PromptRendering, RouteKeys, ScoreResponse};
 use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
 use scorer_prompt::Engine;
 
-use super::answer::{ScoreOutcome, ScoredEndpoint, sort_and_limit};
-use super::keys::KeyPlan;
+use super::answer::{ScoredEndpoint, UnencodedScoreResponse, sort_and_limit};
+use super::keys::BlockKeyScheme;
 use super::lookup::tie_seed;
 use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, ModelEngineGroup, Rendering};
@@ -146,7 +146,7 @@ pub(super) fn tokenize_short_rest(prepared: &mut PreparedPrompt) -> Result<(), S
 /// Drops the plans for block sizes that only another kind of engine has. Other versions count,
 /// because a new version has no events at first and may read a shared tier.
 pub(super) fn keep_own_block_sizes(
-    plans: &mut Vec<KeyPlan>,
+    plans: &mut Vec<BlockKeyScheme>,
     rendering: &Rendering,
     view: &IndexReadView,
     candidates: &CandidateSet<'_>,
@@ -174,14 +174,14 @@ pub(super) fn keep_own_block_sizes(
 /// query with a fallback fails instead, so that its engines are compared by text.
 pub(crate) fn merge_renderings<'a>(
     query: &ScoreQuery,
-    results: impl Iterator<Item = (&'a Rendering, Result<ScoreOutcome, ScoreError>)>,
-) -> Result<ScoreOutcome, ScoreError> {
+    results: impl Iterator<Item = (&'a Rendering, Result<UnencodedScoreResponse, ScoreError>)>,
+) -> Result<UnencodedScoreResponse, ScoreError> {
     let has_candidate = |rendering: &Rendering| {
         let mut addresses = query.candidates.iter().map(Candidate::address);
         query.candidates.is_empty() || addresses.any(|address| rendering.has_engine_at(address))
     };
 
-    let mut outcomes: Vec<(&Rendering, ScoreOutcome)> = Vec::new();
+    let mut outcomes: Vec<(&Rendering, UnencodedScoreResponse)> = Vec::new();
     let mut warnings = Warnings::default();
     let mut first_error = None;
     for (rendering, result) in results {
@@ -254,7 +254,7 @@ pub(crate) fn merge_renderings<'a>(
 /// cover a candidate, and the one whose outcome knows it counts.
 fn assign_candidates<'q>(
     query: &'q ScoreQuery,
-    outcomes: &[(&Rendering, ScoreOutcome)],
+    outcomes: &[(&Rendering, UnencodedScoreResponse)],
 ) -> Vec<BTreeSet<&'q str>> {
     let unknown: Vec<HashSet<&str>> = outcomes
         .iter()
@@ -308,7 +308,7 @@ fn share_route_keys(lists: Vec<RouteKeys>, shared: &mut Vec<RouteKeys>) -> Vec<R
 
 fn describe(
     rendering: &Rendering,
-    outcome: &ScoreOutcome,
+    outcome: &UnencodedScoreResponse,
     named: BTreeSet<&str>,
     route_keys: Vec<RouteKeys>,
 ) -> PromptRendering {
@@ -330,13 +330,13 @@ fn describe(
 
 /// The model and the prompt stay those of `first`.
 fn combine(
-    mut first: ScoreOutcome,
-    ScoreOutcome {
+    mut first: UnencodedScoreResponse,
+    UnencodedScoreResponse {
         scored_endpoints,
         answer: other,
         ..
-    }: ScoreOutcome,
-) -> ScoreOutcome {
+    }: UnencodedScoreResponse,
+) -> UnencodedScoreResponse {
     first.scored_endpoints.extend(scored_endpoints);
 
     let answer = &mut first.answer;
@@ -401,11 +401,11 @@ fn keep_older_freshness(answer: &mut ScoreResponse, other: &ScoreResponse) {
 /// Each rendering has brought as many best holders as were asked for. Ties go to named candidates, and
 /// then by the query's seed, as within one rendering.
 fn keep_best_holders(
-    ScoreOutcome {
+    UnencodedScoreResponse {
         scored_endpoints,
         answer,
         ..
-    }: &mut ScoreOutcome,
+    }: &mut UnencodedScoreResponse,
     query: &ScoreQuery,
 ) {
     let candidates = CandidateSet::new(&query.candidates);

@@ -8,10 +8,10 @@ use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
 
 use super::answer::ScoredEndpoint;
-use super::keys::{BlockKeyInputs, KeyPlan, plans};
+use super::keys::{BlockKeyScheme, PromptKeySource, plans};
 use crate::error::ScoreError;
 use crate::models::PreparedPrompt;
-use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, WantedModel};
+use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, QueriedModelNames};
 use crate::resolve::ResolvedModelNames;
 use crate::view::Warnings;
 
@@ -25,7 +25,7 @@ pub(super) struct PeerLookup {
     /// For each peer, its key spaces that fit the query.
     spaces: Vec<Vec<Arc<KeySpace>>>,
     /// The ways in which peers may have keyed the prompt.
-    plans: Vec<KeyPlan>,
+    plans: Vec<BlockKeyScheme>,
 }
 
 impl PeerLookup {
@@ -52,7 +52,7 @@ impl PeerLookup {
             .iter()
             .filter(|model| model.name == target.queried)
             .flat_map(|model| &model.aliases);
-        let names = WantedModel {
+        let names = QueriedModelNames {
             names: aliases
                 .chain([&target.queried])
                 .map(String::as_str)
@@ -90,7 +90,7 @@ impl PeerLookup {
     }
 
     /// Whether any peer has all the sampled keys of the part that has been tokenised.
-    pub(super) fn may_hold_more(&self, source: &BlockKeyInputs<'_>) -> bool {
+    pub(super) fn may_hold_more(&self, source: &PromptKeySource<'_>) -> bool {
         self.plans.iter().any(|plan| {
             let prompt = prompt_keys(plan, source);
             let size = plan.space.block_size;
@@ -112,7 +112,7 @@ impl PeerLookup {
     /// A score for each peer with a match, best first. `own` are the scores of this cluster.
     pub(super) fn scores(
         &self,
-        source: &BlockKeyInputs<'_>,
+        source: &PromptKeySource<'_>,
         own: &[ScoredEndpoint],
     ) -> Vec<v1::EndpointScore> {
         if self.plans.is_empty() {
@@ -192,7 +192,7 @@ fn peer_plans(
     spaces: BTreeSet<Arc<KeySpace>>,
     prepared: &PreparedPrompt,
     warnings: &mut Warnings,
-) -> Vec<KeyPlan> {
+) -> Vec<BlockKeyScheme> {
     let mut by_size: BTreeMap<u32, Vec<_>> = BTreeMap::new();
     for space in spaces {
         by_size.entry(space.block_size).or_default().push(space);
@@ -265,7 +265,7 @@ fn score_of(
     })
 }
 
-fn prompt_keys(plan: &KeyPlan, source: &BlockKeyInputs<'_>) -> Vec<BlockKey> {
+fn prompt_keys(plan: &BlockKeyScheme, source: &PromptKeySource<'_>) -> Vec<BlockKey> {
     let mut keys = Vec::new();
     source.fill(plan, &mut Warnings::default(), &mut keys);
     keys

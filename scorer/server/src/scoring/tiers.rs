@@ -9,8 +9,8 @@ use proto_api::Candidate;
 use proto_model::{BlockKey, Endpoint, Medium, Publisher, Rank};
 use scorer_replica::{KnownPublisher, PublisherDirectory};
 
-use super::answer::{BlockFormat, ScoreBasis, ScoredEndpoint};
-use super::keys::{BlockKeyInputs, KeyPlan};
+use super::answer::{BlockFormat, ScoredEndpoint, WeightsAndPromptLength};
+use super::keys::{BlockKeyScheme, PromptKeySource};
 use super::lookup::{IndexQuery, ReuseLimits};
 use crate::candidates::CandidateSet;
 use crate::settings::SharedTierSettings;
@@ -43,8 +43,8 @@ impl SharedTier {
 pub(crate) struct TierLookup<'a> {
     pub(crate) query: &'a IndexQuery<'a>,
     pub(crate) directory: &'a PublisherDirectory,
-    pub(crate) source: &'a BlockKeyInputs<'a>,
-    pub(crate) basis: &'a ScoreBasis<'a>,
+    pub(crate) source: &'a PromptKeySource<'a>,
+    pub(crate) basis: &'a WeightsAndPromptLength<'a>,
     pub(crate) candidates: &'a CandidateSet<'a>,
     /// Candidates that count as readers even if the store does not know them. An engine sends no
     /// event before its first request.
@@ -54,7 +54,7 @@ pub(crate) struct TierLookup<'a> {
 impl TierLookup<'_> {
     pub(crate) fn add(
         &self,
-        plan: &KeyPlan,
+        plan: &BlockKeyScheme,
         shared: &[SharedTier],
         wants_servable: bool,
         scored_endpoints: &mut Vec<ScoredEndpoint>,
@@ -77,7 +77,7 @@ impl TierLookup<'_> {
     /// Lengthens the match of each of the tier's readers by the blocks that the tier has next.
     fn extend_by_tier(
         &self,
-        plan: &KeyPlan,
+        plan: &BlockKeyScheme,
         tier: &SharedTier,
         keys: &[BlockKey],
         scored_endpoints: &mut Vec<ScoredEndpoint>,
@@ -115,7 +115,7 @@ impl TierLookup<'_> {
     /// Sets how many blocks each endpoint could serve as a P2P source.
     fn set_servable(
         &self,
-        plan: &KeyPlan,
+        plan: &BlockKeyScheme,
         keys: &[BlockKey],
         scored_endpoints: &mut [ScoredEndpoint],
     ) {
@@ -142,7 +142,7 @@ impl TierLookup<'_> {
     /// Adds an empty score for each reader of the tier that has none.
     fn add_readers(
         &self,
-        plan: &KeyPlan,
+        plan: &BlockKeyScheme,
         tier: &SharedTier,
         scored_endpoints: &mut Vec<ScoredEndpoint>,
     ) {

@@ -16,9 +16,9 @@ use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter};
 use parking_lot::Mutex;
 use proto_api::{Failure, Input, ScoreQuery, v1::ScoreResponse};
 use proto_model::{
-    Batch, Change, Command, ContentChain, Endpoint, EngineHash, EventsCommand, ExtraKey, Extras,
-    KeySpace, LocalHash, Medium, Message, Outcome, Profile, Publisher, Rank, Revision, StoredBlock,
-    Timestamp,
+    Batch, Change, Command, ContentChainHasher, Endpoint, EngineHash, EventsCommand, ExtraKey,
+    Extras, KeySpace, LocalHash, Medium, Message, Outcome, Profile, Publisher, Rank, Revision,
+    StoredBlock, Timestamp,
 };
 use scorer_index::IndexLimits;
 use scorer_prompt::{
@@ -26,8 +26,8 @@ use scorer_prompt::{
     UnlistedModelPolicy,
 };
 use scorer_server::{
-    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
-    Replica, Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
+    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptScorer,
+    PromptTokenizers, Replica, Rpc, Scorer, ScorerMetrics, ScorerSettings, Weights,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -80,7 +80,7 @@ pub(crate) fn stored_with(
     medium: Medium,
     extras: &dyn Fn(usize) -> Vec<ExtraKey>,
 ) -> Change {
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let scope = space.scope().0;
     let chunks = tokens.chunks_exact(space.block_size as usize).enumerate();
     let blocks = chunks.map(|(index, chunk)| {
@@ -165,7 +165,7 @@ impl World {
         let library = Arc::new(ModelLibrary::new(config.with_sources(library)));
         let catalog = Arc::new(ModelCatalog::new(config));
         let prompts = PromptTokenizers::new(library, RequestLimits::default());
-        let scoring = Scoring::new(replica, catalog, prompts, Weights::default());
+        let scoring = PromptScorer::new(replica, catalog, prompts, Weights::default());
         let scoring = scoring.with_shared_tiers(&limits.shared_tiers);
         Self {
             store,

@@ -3,7 +3,7 @@
 use crate::common::http::{get, local_hashes, post, two_instances};
 use crate::common::{publisher, space, stored, tokens};
 use axum::http::StatusCode;
-use proto_model::{ContentChain, LocalHash, Medium};
+use proto_model::{ContentChainHasher, LocalHash, Medium};
 use serde_json::{Value, json};
 
 fn dynamo_reply() -> Value {
@@ -51,7 +51,7 @@ async fn mooncake_queries_by_tokens_and_by_rolling_hashes() {
         (StatusCode::OK, expected.clone())
     );
 
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let rolling: Vec<u64> = local_hashes(&tokens(1, 48))
         .into_iter()
         .map(|l| chain.push(LocalHash(l)))

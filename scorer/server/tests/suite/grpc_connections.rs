@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::common::World;
 use common_server::admin::Readiness;
-use common_server::tls::{Certificates, TlsSource};
+use common_server::tls::{ReloadingServerCertificate, TlsSource};
 use futures::SinkExt;
 use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use scorer_server::{
-    ExtraServices, GrpcError, GrpcSettings, ModelsSettings, PeerScorerSettings, Routes,
-    SampleSource, ScorerSettings, ScorerSource, serve_grpc,
+    ExtraServices, GrpcSettings, GrpcSetupError, ModelsSettings, PeerScorerSettings, Routes,
+    SampleSource, ScorerSampleSource, ScorerSettings, serve_grpc,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -46,7 +46,7 @@ struct Served {
     world: World,
     readiness: Readiness,
     address: std::net::SocketAddr,
-    task: JoinHandle<Result<(), GrpcError>>,
+    task: JoinHandle<Result<(), GrpcSetupError>>,
 }
 
 async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
@@ -338,7 +338,7 @@ async fn health_follows_readiness_and_kvatlas_live_needs_a_live_index() {
 }
 
 /// A source that has read a sample through a TLS proxy, and the proxy's port for later connections.
-async fn connected_to_peer(peer: &Served, folder: &Path) -> (ScorerSource, TcpListener) {
+async fn connected_to_peer(peer: &Served, folder: &Path) -> (ScorerSampleSource, TcpListener) {
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ohio \
         -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1 \
         -keyout tls.key -out tls.crt";
@@ -349,7 +349,7 @@ async fn connected_to_peer(peer: &Served, folder: &Path) -> (ScorerSource, TcpLi
     assert!(made.expect("openssl runs").status.success());
 
     let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let mut source = ScorerSource::new(PeerScorerSettings {
+    let mut source = ScorerSampleSource::new(PeerScorerSettings {
         name: "ohio".to_owned(),
         urls: vec![format!("https://{}", proxy.local_addr().expect("bound"))],
         ca: Some(folder.join("tls.crt")),
@@ -367,7 +367,7 @@ async fn connected_to_peer(peer: &Served, folder: &Path) -> (ScorerSource, TcpLi
 }
 
 async fn forward_one(proxy: &TcpListener, tls: &TlsSource, scorer: std::net::SocketAddr) {
-    let certificates = Certificates::load(tls, &["h2"], NEVER)
+    let certificates = ReloadingServerCertificate::load(tls, &["h2"], NEVER)
         .await
         .expect("valid");
     let acceptor = certificates.expect("encrypted").acceptor();
@@ -379,7 +379,7 @@ async fn forward_one(proxy: &TcpListener, tls: &TlsSource, scorer: std::net::Soc
     });
 }
 
-async fn reads_a_minute_later(source: &mut ScorerSource) -> bool {
+async fn reads_a_minute_later(source: &mut ScorerSampleSource) -> bool {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();

@@ -4,8 +4,8 @@ use crate::common::{World, publisher, reusable, space, stored, stored_with, toke
 use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::engine::{EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{
-    CacheSalt, Change, ContentChain, EngineHash, ExtraKey, KeySpace, LocalHash, MediaItem, Medium,
-    Profile, PromptContext, StoredBlock, engine_keys,
+    CacheSalt, Change, ContentChainHasher, EngineHash, ExtraKey, KeySpace, LocalHash, MediaItem,
+    Medium, Profile, PromptExtrasRef, StoredBlock, engine_keys,
 };
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 
@@ -29,7 +29,7 @@ async fn token_ids_and_all_key_forms_score_the_same() {
         .chunks_exact(4)
         .map(|c| LocalHash::of(c, &[]).0)
         .collect();
-    let mut chain = ContentChain::root();
+    let mut chain = ContentChainHasher::root();
     let rolling: Vec<u64> = local.iter().map(|l| chain.push(LocalHash(*l))).collect();
     let keys: Vec<u64> = rolling
         .iter()
@@ -157,7 +157,7 @@ async fn profile_engine_reproduces_the_engines_hashes() {
         &space,
         &hasher,
         &prompt,
-        &PromptContext::default(),
+        &PromptExtrasRef::default(),
         &mut keys,
     );
     let blocks = keys.iter().map(|key| StoredBlock {

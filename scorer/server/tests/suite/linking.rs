@@ -10,7 +10,7 @@ use indexer_store::{AppendError, Appended, IndexWriter};
 use proto_api::v1::{LearningInfo, LearningPhase};
 use proto_api::{Estimation, Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::engine::HashAlgorithm;
-use proto_model::linking::{HashScheme, LinkPrompt};
+use proto_model::linking::{HashScheme, PromptToLink};
 use proto_model::{
     Batch, Change, Command, EngineHash, KeySpace, LocalHash, Lora, Medium, Publisher, StoredBlock,
     Sweep,
@@ -128,7 +128,7 @@ impl<'a> WarmEngine<'a> {
             path: Some("/a".to_owned()),
             ..Lora::named("a")
         }];
-        let prompt = LinkPrompt {
+        let prompt = PromptToLink {
             space: &self.space,
             tokens,
             salt: None,
@@ -302,7 +302,7 @@ async fn linking_ignores_keys_chained_by_the_caller() {
     engine.begin_sweep_after_gap().await;
     engine.compute(&chat(2), 5).await;
 
-    let mut chain = proto_model::ContentChain::root();
+    let mut chain = proto_model::ContentChainHasher::root();
     let prompt = chat(3);
     let values = Vec::from_iter(
         prompt

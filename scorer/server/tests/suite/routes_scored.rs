@@ -4,7 +4,7 @@ use crate::common::routes::{Route, TURN_1, TURN_2, chat};
 use crate::common::{World, name_of, publisher, reusable, space, stored, tokens};
 use proto_api::v1::Trust;
 use proto_api::{Estimation, FailureKind, Input, ScoreQuery, v1::ScoreResponse};
-use proto_model::{Medium, Publisher, TextSpace, Timestamp};
+use proto_model::{Medium, Publisher, TextKeySpace, Timestamp};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 
 fn with_keys(model: &str, prompt: Vec<u32>) -> ScoreQuery {
@@ -336,7 +336,7 @@ async fn estimation_separates_models_adapters_and_tenants_and_follows_aliases() 
     };
 
     let keys = route_keys(&world, ask("alias", None, None)).await;
-    let space = TextSpace {
+    let space = TextKeySpace {
         model: "m",
         lora: None,
         salt: None,

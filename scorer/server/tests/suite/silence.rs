@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_api::v1::TrustReason;
 use proto_model::{Command, Incarnation, Medium};
-use scorer_server::{CacheCounters, CacheReading, SilenceCheck, index_listing};
+use scorer_server::{CacheCounters, EngineCacheCounterSample, SilenceCheck, index_listing};
 use tokio::time::sleep;
 
 use crate::common::trust::agreed_trust;
@@ -148,7 +148,7 @@ async fn engine_is_not_judged_by_the_counters_of_another_cluster() {
 struct CheckedEngine {
     world: World,
     check: SilenceCheck,
-    reading: CacheReading,
+    reading: EngineCacheCounterSample,
 }
 
 impl CheckedEngine {
@@ -156,7 +156,7 @@ impl CheckedEngine {
         let engine = Self {
             world: World::new().await,
             check: SilenceCheck::default(),
-            reading: CacheReading {
+            reading: EngineCacheCounterSample {
                 cluster: None,
                 address: ADDRESS.parse().unwrap(),
                 ranks: 1,

@@ -15,7 +15,7 @@ use proto_api::llmd::indexer_service_client::IndexerServiceClient;
 use proto_api::v1::WatchRequest;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::watch_response::Item;
-use scorer_server::{GrpcError, GrpcSettings, InstanceNames, Routes, http_routes, serve_grpc};
+use scorer_server::{GrpcSettings, GrpcSetupError, InstanceNames, Routes, http_routes, serve_grpc};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::Code;
@@ -279,7 +279,7 @@ async fn grpc_server_refuses_fewer_stores_than_replicas() {
     assert!(
         matches!(
             served,
-            Err(GrpcError::Stores {
+            Err(GrpcSetupError::Stores {
                 stores: 1,
                 replicas: 2
             })

@@ -112,14 +112,14 @@ const REFUSED: [(&str, &str, &str); 6] = [
 
 /// The parsed flags of a role.
 #[derive(Debug, Default)]
-pub struct RoleFlags {
+pub struct ParsedRoleFlags {
     /// As `section.key` and YAML.
     pub settings: Vec<(String, String)>,
     /// Flags of other pickers without effect, each with the reason or the setting to use.
     pub ignored: Vec<String>,
 }
 
-impl RoleFlags {
+impl ParsedRoleFlags {
     pub(super) fn of_other_pickers(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut flags = Self::default();
         for name in names() {
@@ -250,12 +250,12 @@ mod tests {
 
     use super::*;
 
-    fn read(flags: &[&str]) -> Result<RoleFlags, String> {
+    fn read(flags: &[&str]) -> Result<ParsedRoleFlags, String> {
         let args = ["kvatlas", "epp"].iter().chain(flags).copied();
         let matches = Cli::with_flags().try_get_matches_from(args);
         let read = matches.and_then(|matches| {
             let (_, of_command) = matches.subcommand().unwrap();
-            RoleFlags::of_other_pickers(of_command)
+            ParsedRoleFlags::of_other_pickers(of_command)
         });
         read.map_err(|error| error.to_string())
     }

@@ -5,7 +5,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches};
 use services_config::Config;
 
-use super::other_pickers::{RoleFlags, hidden};
+use super::other_pickers::{ParsedRoleFlags, hidden};
 
 /// Flags that have a setting here.
 const TAKEN: &str = "host port prometheus-host prometheus-port policy max-payload-size \
@@ -121,7 +121,7 @@ fn argument(name: &'static str) -> Arg {
     }
 }
 
-pub(super) fn apply(matches: &ArgMatches, flags: &mut RoleFlags) -> Result<(), clap::Error> {
+pub(super) fn apply(matches: &ArgMatches, flags: &mut ParsedRoleFlags) -> Result<(), clap::Error> {
     let value = |name: &str| Some(matches.get_many::<String>(name)?.next_back()?.as_str());
 
     if let Some((name, advice)) = each_flag(&REFUSED).find(|(name, _)| value(name).is_some()) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use axum::http::{HeaderValue, StatusCode, Uri};
 use common_engine::{
-    BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFault,
+    BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFailureKind,
 };
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::ScoreRequest;
@@ -87,7 +87,7 @@ impl Engine {
         Ok(addresses.map(client).collect())
     }
 
-    async fn tls_fault(&self) -> Option<TlsFault> {
+    async fn tls_fault(&self) -> Option<TlsFailureKind> {
         for (_, client) in self.clients().await.ok()? {
             let handshake = client.location().tls_failure();
             if let Ok(Some(failure)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
@@ -189,11 +189,13 @@ pub(super) async fn compare(
     Ok(found)
 }
 
-fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFault>) -> Diagnosis {
+fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKind>) -> Diagnosis {
     let advice = match tls_fault {
         None => "is it vLLM's or SGLang's own address, without a proxy that closes this route?",
-        Some(TlsFault::Required) => "the port speaks TLS: write --engine https://HOST:PORT",
-        Some(TlsFault::WrongName) => "give a name of the certificate with --engine-server-name",
+        Some(TlsFailureKind::Required) => "the port speaks TLS: write --engine https://HOST:PORT",
+        Some(TlsFailureKind::WrongName) => {
+            "give a name of the certificate with --engine-server-name"
+        }
         Some(fault) => Cause::Tls(fault).explain().advice,
     };
 

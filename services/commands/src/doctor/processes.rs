@@ -6,7 +6,9 @@ use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
 use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
-use services_overview::{FindingInputs, examine_pool_problems, not_ready, refuses_all_requests};
+use services_overview::{
+    ClusterDiagnosticSnapshot, examine_pool_problems, not_ready, refuses_all_requests,
+};
 
 use crate::cli::{ConnectionArgs, DoctorArgs};
 use crate::compat;
@@ -19,7 +21,7 @@ pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Diagnosis>) {
 }
 
 /// Adds the findings and the reports of the processes of `--ingestor`.
-pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut FindingInputs) {
+pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut ClusterDiagnosticSnapshot) {
     for url in &args.ingestor {
         if add_findings(&args.ask, url, &mut evidence.of_processes).await {
             add_ingest_report(&args.ask, url, evidence).await;
@@ -28,7 +30,7 @@ pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut FindingInput
 }
 
 /// Adds all that the process of `--http` has, route by route.
-pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut FindingInputs) {
+pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut ClusterDiagnosticSnapshot) {
     let url = args.ask.http_url();
     if !add_findings(&args.ask, &url, &mut evidence.of_processes).await {
         return;
@@ -74,7 +76,11 @@ async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Diagnosis
     true
 }
 
-async fn add_ingest_report(ask: &ConnectionArgs, url: &str, evidence: &mut FindingInputs) {
+async fn add_ingest_report(
+    ask: &ConnectionArgs,
+    url: &str,
+    evidence: &mut ClusterDiagnosticSnapshot,
+) {
     match fetch_ingest_report(ask, url).await {
         Ok(report) => evidence.ingestors.push(Arc::new(report)),
         Err(error) => evidence.of_processes.push(silent_ingestor(url, &error)),

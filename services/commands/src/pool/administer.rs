@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use router_admin::EngineActionRequest;
-use router_monitor::{Administered, EngineOutcome};
+use router_monitor::{AdminCallResults, EngineAdminCallResult};
 use serde_json::Value;
 
 use crate::cli::{ConnectionArgs, EngineAction};
@@ -37,7 +37,7 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
     if status != 200 {
         bail!("{url}: {status}: {}", text.trim());
     }
-    let outcomes: Administered =
+    let outcomes: AdminCallResults =
         serde_json::from_str(&text).with_context(|| format!("the response from {url}"))?;
 
     if ask.json {
@@ -57,7 +57,7 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
     }
 }
 
-fn row(outcome: &EngineOutcome) -> [String; 4] {
+fn row(outcome: &EngineAdminCallResult) -> [String; 4] {
     let answer = match (&outcome.error, &outcome.body) {
         (Some(error), _) => error.clone(),
         (None, Value::String(text)) => format!("{:.ANSWER_CHARS$}", text.trim()),

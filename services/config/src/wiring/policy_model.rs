@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use futures::future::BoxFuture;
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
-use router_discovery::{PoolView, PreciseRoutingPolicy, Strategy};
+use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use scorer_prompt::{Engine, ModelLibrary};
 use tokio::sync::watch;
 
@@ -161,7 +161,7 @@ fn names(source: &str, short: &str, view: &PoolView) -> BTreeSet<String> {
 fn complete(
     model: &mut ModelSection,
     source: &str,
-    routing: &PreciseRoutingPolicy,
+    routing: &DeclaredBlockHashing,
 ) -> Result<(), PolicyConflict> {
     if let Some(configured) = model.block_size
         && let Some(policy) = routing.block_size
@@ -214,16 +214,16 @@ fn complete_hash_rules(model: &mut ModelSection, seed: String) -> Result<(), Pol
 
 #[cfg(test)]
 mod tests {
-    use router_discovery::{Criticality, ModelRule, TargetModel};
+    use router_discovery::{Criticality, ModelRoutingRule, TargetModel};
 
     use super::*;
 
-    fn rule(targets: &[&str]) -> ModelRule {
+    fn rule(targets: &[&str]) -> ModelRoutingRule {
         let targets = targets.iter().map(|name| TargetModel {
             name: (*name).to_owned(),
             weight: 1,
         });
-        ModelRule {
+        ModelRoutingRule {
             criticality: Criticality::Standard,
             targets: targets.collect(),
         }
@@ -231,7 +231,7 @@ mod tests {
 
     fn view(hash_seed: Option<u64>) -> PoolView {
         PoolView {
-            strategy: Strategy::Tracking(PreciseRoutingPolicy {
+            strategy: Strategy::Tracking(DeclaredBlockHashing {
                 block_size: Some(64),
                 hash_seed,
                 model: Some("Qwen/Qwen3-32B".to_owned()),

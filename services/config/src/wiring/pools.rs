@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    EstimatedRouting, FileSettings, KubernetesSettings, NamedEndpoint, PreciseRoutingPolicy,
-    Strategy,
+    DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, KubernetesSettings,
+    NamedEndpoint, Strategy,
 };
 
 use crate::Config;
@@ -51,8 +51,8 @@ pub fn manifest_pools(section: &PickerSettings, paths: &[PathBuf]) -> Vec<FileSe
 
 pub fn pool_strategy(kind: StrategyKind) -> Strategy {
     match kind {
-        StrategyKind::Tracking => Strategy::Tracking(PreciseRoutingPolicy::default()),
-        StrategyKind::Estimated => Strategy::Estimated(EstimatedRouting::default()),
+        StrategyKind::Tracking => Strategy::Tracking(DeclaredBlockHashing::default()),
+        StrategyKind::Estimated => Strategy::Estimated(EstimatedRoutingParameters::default()),
         StrategyKind::Load => Strategy::LoadOnly,
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow};
 use common_server::config::ValidationErrors;
 use common_server::memory;
-use common_server::tls::{CertificateFiles, ClientTls, TlsClient, TlsSource};
+use common_server::tls::{CertificateFiles, ClientTlsPaths, TlsClient, TlsSource};
 use indexer_store::grpc::RemoteSettings;
 use indexer_store::{MemoryCapacity, RedisMode, StateSettings, StoreSource, StoreTls};
 use indexer_store_raft::RaftSettings;
@@ -121,7 +121,7 @@ pub fn store_client_tls(section: &StoreTls) -> Result<Option<TlsClient>> {
     if section.ca.is_none() {
         return Ok(None);
     }
-    Ok(Some(TlsClient::new(ClientTls {
+    Ok(Some(TlsClient::new(ClientTlsPaths {
         authority: section.ca.clone(),
         identity: section.certificate.clone().zip(section.key.clone()),
     })))

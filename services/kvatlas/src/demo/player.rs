@@ -44,7 +44,7 @@ pub(super) struct Prediction {
 /// Plays one scenario against the standalone.
 pub(super) struct Player<'a> {
     scenario: &'a Scenario,
-    engine: RecordedEngine,
+    engine: RecordedEventPublisher,
     /// Messages that have been played.
     published: usize,
     grpc_url: String,
@@ -55,7 +55,7 @@ pub(super) struct Player<'a> {
 impl<'a> Player<'a> {
     pub(super) async fn start(standalone: &BoundAddresses, scenario: &'a Scenario) -> Result<Self> {
         let topic = format!("kv@{}@{}", scenario.address, scenario.model);
-        let engine = RecordedEngine::connect(&standalone.events, &topic).await?;
+        let engine = RecordedEventPublisher::connect(&standalone.events, &topic).await?;
         let connection = ConnectionArgs::default()
             .connect(&standalone.grpc_url)
             .await?;
@@ -206,12 +206,12 @@ fn headline(request: &RecordedRequest) -> String {
 ///
 /// The socket is an XPUB, which looks like a PUB to the subscriber but shows when the subscription
 /// arrives. Messages that are sent before that are lost.
-struct RecordedEngine {
+struct RecordedEventPublisher {
     socket: XPubSocket,
     topic: Bytes,
 }
 
-impl RecordedEngine {
+impl RecordedEventPublisher {
     /// Connects to `address` (`tcp://ip:port`) and waits for its subscription.
     /// Every message will carry `topic` in place of the recorded one.
     async fn connect(address: &str, topic: &str) -> Result<Self> {

@@ -20,14 +20,14 @@ struct PredictionTally {
 }
 
 /// Prints tables as recordings end, or JSON at the end.
-pub(super) struct DemoReport {
+pub(super) struct DemoReportPrinter {
     all_rows: bool,
     /// Collects the JSON output. `None` when tables are printed.
     recordings: Option<Vec<Value>>,
     all: PredictionTally,
 }
 
-impl DemoReport {
+impl DemoReportPrinter {
     pub(super) fn new(args: &DemoArgs) -> Self {
         Self {
             all_rows: args.all_rows,

@@ -26,7 +26,7 @@ use services_overview::RoundRobinComparison;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use self::fleets::Fleets;
+use self::fleets::ComparedEngineFleets;
 use self::users::Users;
 use super::{MODEL, RunningStandalone, free_address, plan, recording};
 use crate::roles::standalone::{FrontEnd, Standalone};
@@ -49,7 +49,7 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     let mut config = gateway_config(args, address, &model_files).await?;
 
     let progress = ProgressLine::of("starting the simulated engines".to_owned());
-    let fleets = Fleets::start(&model_files).await?;
+    let fleets = ComparedEngineFleets::start(&model_files).await?;
     let users = Users::with_cached_histories(&fleets).await?;
     config.epp.endpoints = fleets.gateway_endpoints();
 

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::Process;
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_http, bound_url};
 use super::warm_up::once_warm;
@@ -31,9 +31,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_http(config, &config.epp.http).await?;
     let http_url = bound_url(&http)?;
-    let parts = RoleParts {
+    let parts = OverviewRoleHandles {
         picker: Some(&epp.picker),
-        ..RoleParts::default()
+        ..OverviewRoleHandles::default()
     };
     let overview = overview::join(config, process, Role::Epp, http.address()?.port(), parts);
 

@@ -22,12 +22,12 @@ use tokio::signal::ctrl_c;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::picker::{Picker, Pool, picker_settings};
 use super::process::ports::{bind_admin, bound_url};
 use super::scorer::TokenizerWaiter;
-use super::warm_up::{WarmUp, wait_briefly};
-use super::{ConfigReloads, Process, open_files};
+use super::warm_up::{WarmUpReadinessWaiter, wait_briefly};
+use super::{Process, ReloadedConfigReceiver, open_files};
 
 /// The most engines that are tried for one request.
 const CHOICES: usize = 16;
@@ -40,9 +40,9 @@ pub(super) async fn start(config: &Config, process: &mut Process) -> Result<()> 
 
     let http = bind_admin(config, Role::Gateway).await?;
     let http_url = bound_url(&http)?;
-    let parts = RoleParts {
+    let parts = OverviewRoleHandles {
         picker: Some(&gateway.picker),
-        ..RoleParts::default()
+        ..OverviewRoleHandles::default()
     };
     let overview = overview::join(
         config,
@@ -69,7 +69,7 @@ pub(super) struct GatewayRole {
     keys: Arc<Keys>,
     settings: GatewaySettings,
     port: BoundPort,
-    warm_up: WarmUp,
+    warm_up: WarmUpReadinessWaiter,
 }
 
 impl GatewayRole {
@@ -94,7 +94,7 @@ impl GatewayRole {
             ..config.picker()
         };
         let engines = Arc::clone(&pool.engines);
-        let warm_up = WarmUp::new(&pool, tokenizers, process);
+        let warm_up = WarmUpReadinessWaiter::new(&pool, tokenizers, process);
         let picker = Picker::build(&epp, pool, scorers, None, process)?;
 
         let keys = Keys::read(section.keys.clone(), section.engine_key.clone())?;
@@ -162,7 +162,7 @@ impl GatewayRole {
     }
 }
 
-async fn follow_limits(gateway: Arc<Gateway>, mut reloads: ConfigReloads) {
+async fn follow_limits(gateway: Arc<Gateway>, mut reloads: ReloadedConfigReceiver) {
     loop {
         let config = reloads.next().await;
         gateway.reload(&within_open_files(&config.gateway));

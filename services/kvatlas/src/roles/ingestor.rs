@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::Router;
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use common_server::metrics::{Metrics, Registry};
-use indexer_ingest::{IngestSettings, Ingestor, IngestorHandle, PublisherExpiry};
+use indexer_ingest::{AbsentPublisherTracker, IngestSettings, Ingestor, IngestorHandle};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pool_engines::follow_engines;
 use super::open_store::OpenStore;
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::process::READINESS_TICK;
 use super::process::ports::{bind_http, bound_url};
-use super::{ConfigReloads, Process, open_files};
+use super::{Process, ReloadedConfigReceiver, open_files};
 
 /// How often absent publishers are expired and a quiet store is probed.
 const UPKEEP_TICK: Duration = Duration::from_secs(1);
@@ -51,9 +51,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
     let ingestor = IngestorRole::start(settings, store, None, &process.metrics, gate).await?;
 
-    let parts = RoleParts {
+    let parts = OverviewRoleHandles {
         ingestor: Some(ingestor.monitor()),
-        ..RoleParts::default()
+        ..OverviewRoleHandles::default()
     };
     let overview = overview::join(
         config,
@@ -88,7 +88,7 @@ pub(super) struct IngestorRole {
     store: OpenStore,
     writer: Arc<MonitoredWriter>,
     replica: Option<Arc<Replica>>,
-    gate: ReadyGate,
+    gate: ReadinessConditionHandle,
 }
 
 impl IngestorRole {
@@ -101,7 +101,7 @@ impl IngestorRole {
         store: OpenStore,
         replica: Option<Arc<Replica>>,
         metrics: &Metrics,
-        gate: ReadyGate,
+        gate: ReadinessConditionHandle,
     ) -> Result<Self> {
         settings.connections = open_files::fit("ingest.connections", settings.connections, 1);
         let writer = MonitoredWriter::new(Arc::clone(&store.writer), store.is_embedded());
@@ -144,7 +144,7 @@ impl IngestorRole {
             .replica
             .clone()
             .map(|replica| Box::new(move || stored_publishers(&replica)) as _);
-        let expiry = PublisherExpiry::new(config.ingest.forget_after, list_stored);
+        let expiry = AbsentPublisherTracker::new(config.ingest.forget_after, list_stored);
         let is_remote = !self.store.is_embedded();
         let upkeep = upkeep(self.monitor(), Arc::clone(&self.writer), is_remote, expiry);
         process.spawn_until_stop("ingestor's upkeep", upkeep);
@@ -189,7 +189,7 @@ impl IngestorRole {
     }
 }
 
-async fn follow_models(monitor: IngestorHandle, mut reloads: ConfigReloads) {
+async fn follow_models(monitor: IngestorHandle, mut reloads: ReloadedConfigReceiver) {
     loop {
         let config = reloads.next().await;
         match services_config::ingest_settings(&config) {
@@ -216,7 +216,7 @@ async fn upkeep(
     monitor: IngestorHandle,
     writer: Arc<MonitoredWriter>,
     is_remote: bool,
-    mut expiry: PublisherExpiry,
+    mut expiry: AbsentPublisherTracker,
 ) {
     let mut tick = tokio::time::interval(UPKEEP_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

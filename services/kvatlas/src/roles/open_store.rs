@@ -15,7 +15,7 @@ use indexer_store_raft::{StatusClient, learn_members};
 use indexer_store_redis::LazyRedis;
 use proto_model::Revision;
 use services_config::Config;
-use services_overview::StoreNodes;
+use services_overview::StoreNodeStatuses;
 
 /// An open store. Clones share it.
 #[derive(Clone)]
@@ -177,7 +177,7 @@ async fn copy_from_predecessor(config: &Config) -> Option<PathBuf> {
 
 /// Periodically checks the members of a Raft store, for this process's findings and its page. Does
 /// nothing for other stores.
-pub(super) fn watch_members(source: &StoreSource, nodes: &Arc<StoreNodes>) -> Result<()> {
+pub(super) fn watch_members(source: &StoreSource, nodes: &Arc<StoreNodeStatuses>) -> Result<()> {
     if source.backend != Backend::Raft {
         return Ok(());
     }

@@ -12,19 +12,19 @@ use proto_model::Medium;
 use scorer_server::{Scorer, SharedTierSettings};
 use services_config::{Config, Role};
 use services_overview::{
-    DashboardSettings, Overview, OverviewParts, ProcessDescription, RoundRobinComparison,
-    SharedStoreCheck, StoreNodes, dashboard_routes, publish_status,
+    DashboardSettings, Overview, ProcessComponentHandles, ProcessDescription, RoundRobinComparison,
+    SharedStoreCheck, StoreNodeStatuses, dashboard_routes, publish_status,
 };
 
 use super::Process;
 use super::picker::{Picker, host_name};
 
 #[derive(Default)]
-pub(super) struct RoleParts<'a> {
+pub(super) struct OverviewRoleHandles<'a> {
     pub(super) scorer: Option<Arc<Scorer>>,
     pub(super) ingestor: Option<IngestorHandle>,
     pub(super) picker: Option<&'a Picker>,
-    pub(super) store_nodes: Arc<StoreNodes>,
+    pub(super) store_nodes: Arc<StoreNodeStatuses>,
     pub(super) comparison: Option<Arc<RoundRobinComparison>>,
 }
 
@@ -34,7 +34,7 @@ pub(super) fn join(
     process: &mut Process,
     role: Role,
     http_port: u16,
-    parts: RoleParts<'_>,
+    parts: OverviewRoleHandles<'_>,
 ) -> Arc<Overview> {
     let identity = ProcessDescription {
         name: format!("{}:{http_port}", host_name()),
@@ -47,7 +47,7 @@ pub(super) fn join(
     // A standalone is a cluster of its own.
     let is_one_of_several_scorers = role == Role::Scorer && member.is_some();
 
-    let overview = Overview::new(OverviewParts {
+    let overview = Overview::new(ProcessComponentHandles {
         identity,
         metrics: process.metrics.clone(),
         readiness: process.readiness.clone(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use axum::Router;
 use common_live::LiveViewMember;
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use common_server::drain::IntoRoleResult;
 use indexer_ingest::IngestorHandle;
 use proto_api::v1::picker_server;
@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, watch};
 pub(super) use self::pick_http::routes_without_picker;
 pub(crate) use self::pool::{Pool, reload_pool};
 use super::process::ports::{bind_grpc, bound_url};
-use super::{ConfigReloads, Process};
+use super::{Process, ReloadedConfigReceiver};
 
 pub(super) struct Picker {
     pool: Pool,
@@ -36,7 +36,7 @@ pub(super) struct Picker {
     admin: Arc<PoolAdmin>,
     picks: Arc<PickHandler>,
     pick_service: PickService,
-    pool_gate: ReadyGate,
+    pool_gate: ReadinessConditionHandle,
     takes_candidates: bool,
     prefill_rate: u32,
     cluster: Option<String>,
@@ -252,7 +252,11 @@ impl Picker {
     }
 }
 
-async fn follow_settings(decider: Arc<Decider>, control: PoolControl, mut reloads: ConfigReloads) {
+async fn follow_settings(
+    decider: Arc<Decider>,
+    control: PoolControl,
+    mut reloads: ReloadedConfigReceiver,
+) {
     loop {
         let config = reloads.next().await;
         decider.reload(&config.picker());

@@ -13,16 +13,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::routing::get;
 use axum::{Json, Router};
-use common_server::admin::{self, Readiness, ReadyGate};
+use common_server::admin::{self, Readiness, ReadinessConditionHandle};
 use common_server::drain::{RoleTasks, ServeError, cancel_on_signal};
-use common_server::failed_calls::FailedCalls;
+use common_server::failed_calls::FailedCallCounters;
 use common_server::metrics::Metrics;
 use common_server::port::BoundPort;
 use common_server::reload::reload_on_hangup;
 use indexer_store::LoadProgress;
 use router_discovery::PoolView;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use services_commands::{Cli, RoleFlags};
+use services_commands::{Cli, ParsedRoleFlags};
 use services_config::{Config, ConfigArgs, ConfigFile, Role};
 use services_overview::HistoryRecorder;
 use tokio::sync::watch;
@@ -41,7 +41,7 @@ const PROGRESS_TICK: Duration = Duration::from_millis(200);
 pub(crate) async fn run(
     role: Role,
     source: &ConfigArgs,
-    flags: RoleFlags,
+    flags: ParsedRoleFlags,
     start: impl AsyncFnOnce(&Config, &mut Process) -> Result<()>,
 ) -> Result<ExitCode> {
     reload_on_hangup()?;
@@ -154,7 +154,7 @@ pub(crate) struct Process {
     /// Cancelled by a signal. The process is not ready from then on.
     pub(crate) draining: CancellationToken,
     pub(crate) metrics: Metrics,
-    pub(crate) failed_calls: FailedCalls,
+    pub(crate) failed_calls: FailedCallCounters,
     pub(crate) readiness: Readiness,
     /// Counts the decisions of the picker or the scorer for the dashboard.
     pub(crate) counter: Arc<HistoryRecorder>,
@@ -167,9 +167,9 @@ pub(crate) struct Process {
 }
 
 /// The settings in effect after each reload of the configuration file.
-pub(crate) struct ConfigReloads(watch::Receiver<Arc<Config>>);
+pub(crate) struct ReloadedConfigReceiver(watch::Receiver<Arc<Config>>);
 
-impl ConfigReloads {
+impl ReloadedConfigReceiver {
     /// Skips all but the newest. Never completes in a process without a file.
     pub(crate) async fn next(&mut self) -> Arc<Config> {
         if self.0.changed().await.is_err() {
@@ -185,7 +185,7 @@ impl Process {
         let readiness = Readiness::until(&draining);
         Self {
             metrics: Metrics::default(),
-            failed_calls: FailedCalls::default(),
+            failed_calls: FailedCallCounters::default(),
             counter: HistoryRecorder::start(),
             readiness,
             roles: RoleTasks::new(CancellationToken::new()),
@@ -196,8 +196,8 @@ impl Process {
     }
 
     /// Call this while the roles start, so that no reload is missed.
-    pub(crate) fn reloads(&self) -> ConfigReloads {
-        ConfigReloads(self.reloaded.subscribe())
+    pub(crate) fn reloads(&self) -> ReloadedConfigReceiver {
+        ReloadedConfigReceiver(self.reloaded.subscribe())
     }
 
     /// Metrics, probes, and the description of all routes.
@@ -228,7 +228,7 @@ impl Process {
     pub(super) async fn answer_probes_while<T>(
         &self,
         http: BoundPort,
-        gate: &ReadyGate,
+        gate: &ReadinessConditionHandle,
         progress: &LoadProgress,
         opening: impl Future<Output = Result<T>>,
     ) -> Result<(BoundPort, T)> {

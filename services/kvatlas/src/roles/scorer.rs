@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use axum::routing::get;
 use axum::{Json, Router};
 use common_engine::Descriptions;
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use common_server::config::ByteSize;
 use common_server::port::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
@@ -21,19 +21,19 @@ use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
-    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptTokenizers, Replica,
-    Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
+    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptScorer, PromptTokenizers,
+    Replica, Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, ScoringRuntime,
 };
 use services_config::{Config, Role};
 use services_overview::{EngineListReceiver, RelayAccessRules, add_relay_service};
 
 use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
-use self::other_scorers::ScorerCatchUp;
+use self::other_scorers::EngineDescriptionCatchUp;
 use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::picker::routes_without_picker;
 use super::process::READINESS_TICK;
 use super::process::ports::{answer_http, bind_admin, bind_grpc, bind_sgl_router, bound_url};
@@ -55,17 +55,17 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let http_port = http.address()?.port();
     let role = ScorerRole::build(config, stores, http, process).await?;
 
-    let parts = RoleParts {
+    let parts = OverviewRoleHandles {
         scorer: Some(role.scorer()),
         store_nodes,
-        ..RoleParts::default()
+        ..OverviewRoleHandles::default()
     };
     let overview = overview::join(config, process, Role::Scorer, http_port, parts);
     let (grpc, http) = role.urls()?;
     let scorer = role.scorer();
 
     if let Some(addresses) = overview.scorer_addresses() {
-        let other_scorers = ScorerCatchUp {
+        let other_scorers = EngineDescriptionCatchUp {
             scorer: role.scorer(),
             engines: Arc::clone(&role.remote_engines),
             addresses,
@@ -106,8 +106,8 @@ pub(crate) struct ScorerRole {
     scorer: Arc<Scorer>,
     watches: Vec<Arc<dyn IndexWatch>>,
     /// One per store, in the same order.
-    replica_gates: Vec<ReadyGate>,
-    models_gate: ReadyGate,
+    replica_gates: Vec<ReadinessConditionHandle>,
+    models_gate: ReadinessConditionHandle,
     /// The engines of this process's pool, if it has one.
     descriptions: Option<Descriptions>,
     instances: InstanceNames,
@@ -345,7 +345,7 @@ fn spawn_replicas(
     process: &mut Process,
     replicas: &Replicas,
     watches: &[Arc<dyn IndexWatch>],
-    gates: Vec<ReadyGate>,
+    gates: Vec<ReadinessConditionHandle>,
 ) {
     for ((replica, watch), gate) in replicas.iter().zip(watches).zip(gates) {
         let following = Arc::clone(replica).follow(Arc::clone(watch), process.roles.stop());
@@ -363,7 +363,7 @@ fn spawn_replicas(
     }
 }
 
-fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
+fn scoring(config: &Config, replicas: &Replicas) -> Result<PromptScorer> {
     let section = &config.scorer;
     let models = services_config::models_settings(config)?;
     let library =
@@ -380,7 +380,7 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
         .or_else(|| config.gateway.engine_key.clone())
         .or_else(|| config.epp.scrape.key_file.clone());
 
-    let scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
+    let scoring = PromptScorer::new(replicas.clone(), catalog, prompts, section.medium_weights)
         .with_key_cache(section.key_cache.as_usize())
         .with_shared_tiers(&section.shared_tiers)
         .with_engines(engines);
@@ -390,7 +390,11 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
 /// Waits for the configured models, and follows the engines. This gate opens even if a load
 /// fails or stalls, so that the other models are served. Never returns, because a dropped gate is
 /// not ready.
-async fn load_models(gate: ReadyGate, scorer: Arc<Scorer>, descriptions: Option<Descriptions>) {
+async fn load_models(
+    gate: ReadinessConditionHandle,
+    scorer: Arc<Scorer>,
+    descriptions: Option<Descriptions>,
+) {
     let ready = async {
         gate.not_ready("tokenizers are loading");
         wait_for_tokenizers(&scorer).await;
@@ -421,7 +425,7 @@ impl TokenizerWaiter {
 /// Reports a replica's readiness. Losing the store later does not affect it: answers are then stale
 /// and say so, but are not wrong. Never returns.
 async fn report_readiness(
-    gate: ReadyGate,
+    gate: ReadinessConditionHandle,
     replicas: Replicas,
     watches: Vec<Arc<dyn IndexWatch>>,
     replica: Arc<Replica>,

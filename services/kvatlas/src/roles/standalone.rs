@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use common_server::port::BoundPort;
 use indexer_ingest::{IngestorHandle, wait_for_replays};
 use indexer_store::{Backend, LoadProgress};
@@ -23,7 +23,7 @@ use router_admin::PoolAdmin;
 use router_decision::Scorers;
 use scorer_server::{ExtraServices, Replica};
 use services_config::{Config, Role};
-use services_overview::{RoundRobinComparison, StoreNodes};
+use services_overview::{RoundRobinComparison, StoreNodeStatuses};
 
 use self::prompts_file::prompts_file;
 use super::Process;
@@ -31,11 +31,11 @@ use super::epp::EppRole;
 use super::gateway::GatewayRole;
 use super::ingestor::{IngestorRole, follow_engines};
 use super::open_store::{OpenStore, watch_members};
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
 use super::process::ports::bind_admin;
 use super::scorer::{ScorerRole, TokenizerWaiter};
-use super::warm_up::{WarmUp, wait_briefly};
+use super::warm_up::{WarmUpReadinessWaiter, wait_briefly};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -109,7 +109,7 @@ pub(crate) struct Standalone {
     role: Role,
     http_port: u16,
     store: OpenStore,
-    store_nodes: Arc<StoreNodes>,
+    store_nodes: Arc<StoreNodeStatuses>,
     scorer: ScorerRole,
     ingestor: IngestorRole,
     picker: Option<PickerRole>,
@@ -197,7 +197,7 @@ impl Standalone {
         let monitor = self.ingestor.monitor();
         let replica = Arc::clone(self.scorer.replicas().first());
 
-        let parts = RoleParts {
+        let parts = OverviewRoleHandles {
             scorer: Some(self.scorer.scorer()),
             ingestor: Some(monitor.clone()),
             picker: self.picker.as_ref().map(PickerRole::picker),
@@ -250,8 +250,8 @@ impl Standalone {
 async fn open_store(
     config: &Config,
     http: BoundPort,
-    gate: &ReadyGate,
-    nodes: &Arc<StoreNodes>,
+    gate: &ReadinessConditionHandle,
+    nodes: &Arc<StoreNodeStatuses>,
     process: &Process,
 ) -> Result<(BoundPort, OpenStore)> {
     let source = config.store.source();
@@ -333,7 +333,7 @@ async fn refill_index(
 
 /// A picker with its front end.
 enum PickerRole {
-    Epp(Box<EppRole>, WarmUp),
+    Epp(Box<EppRole>, WarmUpReadinessWaiter),
     Gateway(Box<GatewayRole>),
 }
 
@@ -355,7 +355,7 @@ impl PickerRole {
 
         match front_end {
             FrontEnd::ExtProc => {
-                let warm_up = WarmUp::new(&pool, Some(tokenizers), process);
+                let warm_up = WarmUpReadinessWaiter::new(&pool, Some(tokenizers), process);
                 let epp = EppRole::build(config, pool, scorers, process).await?;
                 Ok(Self::Epp(Box::new(epp), warm_up))
             }

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use common_server::access::AllowedClients;
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use common_server::listener::{Listener, ListenerSettings};
 use common_server::port::BoundPort;
-use common_server::telemetry::TraceRequests;
+use common_server::telemetry::RequestTracingLayer;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
 use services_config::{Config, Role};
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 
-use super::overview::{self, RoleParts};
+use super::overview::{self, OverviewRoleHandles};
 use super::process::READINESS_TICK;
 use super::process::ports::{allowed_clients, bind_http, bound_url};
-use super::{ConfigReloads, Process};
+use super::{Process, ReloadedConfigReceiver};
 
 /// Connections that are still open this long after the stop are closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(3);
@@ -56,7 +56,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         process,
         Role::Store,
         http_port,
-        RoleParts::default(),
+        OverviewRoleHandles::default(),
     );
 
     let (http, node) = process
@@ -120,7 +120,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     Ok(())
 }
 
-async fn follow_peers(node: Arc<RaftStore>, mut reloads: ConfigReloads) {
+async fn follow_peers(node: Arc<RaftStore>, mut reloads: ReloadedConfigReceiver) {
     loop {
         let config = reloads.next().await;
         if node.set_peers(config.store.members().collect()) {
@@ -156,7 +156,7 @@ async fn serve(
         .layer(access)
         .add_routes(
             node.services()
-                .add_service(TraceRequests.named_layer(node.guarded(service))),
+                .add_service(RequestTracingLayer.named_layer(node.guarded(service))),
         )
         .serve_with_incoming_shutdown(listener.grpc(CLOSE_AFTER), stop.cancelled_owned())
         .await?;
@@ -175,7 +175,7 @@ async fn supervise(node: Arc<RaftStore>, stop: CancellationToken) -> Result<(), 
 
 /// Reports readiness: a node is ready when it has caught up with its Raft group and knows the leader.
 /// Logs changes of the leader. Never returns.
-async fn report_readiness(gate: ReadyGate, node: Arc<RaftStore>) {
+async fn report_readiness(gate: ReadinessConditionHandle, node: Arc<RaftStore>) {
     let mut tick = tokio::time::interval(READINESS_TICK);
     let mut previous_leader = None;
 

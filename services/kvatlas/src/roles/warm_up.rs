@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use router_monitor::Engines;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,13 +16,13 @@ use super::scorer::TokenizerWaiter;
 /// How long callers that do not wait for readiness are held back.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 
-pub(super) struct WarmUp {
+pub(super) struct WarmUpReadinessWaiter {
     engines: Arc<Engines>,
     tokenizers: Option<TokenizerWaiter>,
-    gate: ReadyGate,
+    gate: ReadinessConditionHandle,
 }
 
-impl WarmUp {
+impl WarmUpReadinessWaiter {
     /// There are `tokenizers` if the scorer is in this process.
     pub(super) fn new(pool: &Pool, tokenizers: Option<TokenizerWaiter>, process: &Process) -> Self {
         Self {

@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::ClusterProcess;
-    use crate::cluster::status::PickerQueue;
+    use crate::cluster::status::PickerQueueStatus;
     use crate::cluster::status::tests::status;
 
     #[test]
@@ -135,9 +135,9 @@ mod tests {
                 longest_wait_s,
             };
             let mut status = status("gateway", name, 0);
-            status.queue = Some(Arc::new(PickerQueue {
+            status.queue = Some(Arc::new(PickerQueueStatus {
                 waiting: vec![queued],
-                ..PickerQueue::default()
+                ..PickerQueueStatus::default()
             }));
             ClusterProcess::present(status)
         };
@@ -160,7 +160,7 @@ mod tests {
     fn a_model_is_saturated_only_while_its_requests_wait() {
         let is_saturated = |queued_model: &str, waiting_in_engine: u32| {
             let mut status = status("gateway", "a", 0);
-            status.queue = Some(Arc::new(PickerQueue {
+            status.queue = Some(Arc::new(PickerQueueStatus {
                 waiting: vec![QueuedModel {
                     model: queued_model.to_owned(),
                     requests: 1,
@@ -170,7 +170,7 @@ mod tests {
                     model: "m".to_owned(),
                     pool: "n/p".to_owned(),
                 }],
-                ..PickerQueue::default()
+                ..PickerQueueStatus::default()
             }));
             let engine = json!({
                 "name": "e", "address": "127.0.0.1:1", "url": "", "listed_by": "pool",

@@ -13,7 +13,7 @@ use std::time::Duration;
 use common_live::{LiveViewHub, LiveViewMember, StatusSections};
 use router_monitor::{Engine, Engines};
 use scorer_analytics::{EngineCounterIncrease, PromptTokenCounts};
-use scorer_server::{CacheCounters, CacheReading, Scorer, SilenceCheck};
+use scorer_server::{CacheCounters, EngineCacheCounterSample, Scorer, SilenceCheck};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -145,11 +145,11 @@ impl ScrapedCounters {
             .collect()
     }
 
-    fn of_caches(&self) -> impl Iterator<Item = CacheReading> {
+    fn of_caches(&self) -> impl Iterator<Item = EngineCacheCounterSample> {
         self.engines.iter().take(ENGINES_MAX).filter_map(|reading| {
             let caching = reading.caching?;
             let [_, _, prompt_tokens, cached_tokens] = reading.counters;
-            Some(CacheReading {
+            Some(EngineCacheCounterSample {
                 cluster: self.cluster.clone(),
                 address: reading.address,
                 ranks: caching.ranks as usize,
@@ -253,11 +253,11 @@ pub(crate) async fn check_silences(scorer: &Scorer, own_pool: Option<&PickerStat
 /// of the process.
 #[derive(Debug, Default)]
 pub(crate) struct CounterTracker {
-    engines: BTreeMap<SocketAddr, TrackedEngine>,
+    engines: BTreeMap<SocketAddr, LastEngineCounterSample>,
 }
 
 #[derive(Debug)]
-struct TrackedEngine {
+struct LastEngineCounterSample {
     /// The last reading that was accepted.
     reading: EngineCounterSample,
     reader: Reader,
@@ -282,7 +282,7 @@ impl CounterTracker {
             if let Some(engine) = self.engines.get_mut(&address) {
                 gained.insert(address, engine.advance(now, reader, reading));
             } else if self.engines.len() < ENGINES_MAX {
-                let engine = TrackedEngine {
+                let engine = LastEngineCounterSample {
                     reading: reading.clone(),
                     reader,
                     accepted_at: now,
@@ -325,7 +325,7 @@ impl CounterTracker {
     }
 }
 
-impl TrackedEngine {
+impl LastEngineCounterSample {
     /// Takes a reading, and returns what the counters have gained.
     fn advance(&mut self, now: u64, reader: Reader, reading: &EngineCounterSample) -> Counters {
         let before = self.reading.counters;

@@ -49,7 +49,7 @@ const ENGINES_MAX: usize = 16_384;
 struct EngineGroup {
     #[serde(flatten)]
     traits: SharedEngineProperties,
-    engines: Vec<ListedLocation>,
+    engines: Vec<ListedEngineAddress>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ struct ListedModel {
 }
 
 #[derive(Serialize, Deserialize)]
-struct ListedLocation {
+struct ListedEngineAddress {
     address: SocketAddr,
     /// `None` if the pool names the engine by its address.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -297,7 +297,7 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
         groups
             .entry(traits)
             .or_default()
-            .push(ListedLocation::of(engine));
+            .push(ListedEngineAddress::of(engine));
     }
 
     let groups: Vec<_> = groups
@@ -349,7 +349,7 @@ impl EngineGroup {
     }
 }
 
-impl ListedLocation {
+impl ListedEngineAddress {
     fn of(engine: &EngineDescription) -> Self {
         let EngineLocation {
             address,

@@ -7,7 +7,8 @@ use router_admin::{EndpointListing, ListedLoad, PoolAdmin};
 use router_monitor::{Engine, EngineState, PoolSnapshot};
 
 use super::status::{
-    EndpointLoad, PickerPool, PickerPools, PickerQueue, SaturatedModel, Status, ThrashingModel,
+    EndpointLoad, PickerPool, PickerPools, PickerQueueStatus, SaturatedModel, Status,
+    ThrashingModel,
 };
 
 pub struct PickerStatusSources {
@@ -19,14 +20,14 @@ pub struct PickerStatusSources {
 }
 
 /// A picker's pools at one moment.
-pub(crate) struct ListedPools {
+pub(crate) struct PickerPoolsSnapshot {
     pub(crate) pools: Arc<PickerPools>,
     loads: Arc<Vec<EndpointLoad>>,
 }
 
 impl PickerStatusSources {
     /// Takes the lock of the in-flight requests for each endpoint.
-    pub(crate) fn list(&self) -> ListedPools {
+    pub(crate) fn list(&self) -> PickerPoolsSnapshot {
         let snapshot = self.admin.engines.current();
         let listing = self.admin.listing();
 
@@ -34,7 +35,7 @@ impl PickerStatusSources {
         let endpoints = pools.iter_mut().flat_map(|pool| &mut pool.endpoints);
         let loads = endpoints.map(EndpointLoad::take_from).collect();
 
-        ListedPools {
+        PickerPoolsSnapshot {
             pools: Arc::new(PickerPools {
                 cluster: self.admin.decider.settings().cluster.clone(),
                 pools,
@@ -45,8 +46,8 @@ impl PickerStatusSources {
         }
     }
 
-    pub(crate) fn queue(&self) -> PickerQueue {
-        PickerQueue {
+    pub(crate) fn queue(&self) -> PickerQueueStatus {
+        PickerQueueStatus {
             waiting: self.admin.decider.queued(),
             saturated: self.saturated_models(&self.admin.engines.current()),
             thrashing: self.thrashing_models(),
@@ -121,7 +122,7 @@ impl PickerStatusSources {
     }
 }
 
-impl ListedPools {
+impl PickerPoolsSnapshot {
     pub(crate) fn add_to(&self, status: &mut Status) {
         status.pools = Some(Arc::clone(&self.pools));
         status.loads = Some(Arc::clone(&self.loads));

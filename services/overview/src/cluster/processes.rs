@@ -66,11 +66,11 @@ pub(crate) struct AskingProcess {
 
 /// The decoded statuses of a hub's processes.
 #[derive(Default)]
-pub(crate) struct OtherProcesses {
+pub(crate) struct DecodedProcessStatusCache {
     decoded: Mutex<BTreeMap<u64, (StatusSections, Status)>>,
 }
 
-impl OtherProcesses {
+impl DecodedProcessStatusCache {
     /// The hub's processes, except those with these `ids`.
     pub(crate) fn except(&self, hub: &LiveViewHub, ids: &[u64]) -> Vec<ClusterProcess> {
         let known = hub.processes();

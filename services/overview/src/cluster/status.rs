@@ -35,7 +35,7 @@ pub(crate) struct Status {
     pub(crate) pools: Option<Arc<PickerPools>>,
     /// One for each endpoint of `pools`, in that order.
     pub(crate) loads: Option<Arc<Vec<EndpointLoad>>>,
-    pub(crate) queue: Option<Arc<PickerQueue>>,
+    pub(crate) queue: Option<Arc<PickerQueueStatus>>,
 
     pub(crate) scorer: Option<Arc<ScorerStatus>>,
 
@@ -121,7 +121,7 @@ pub(crate) struct EndpointLoad {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct PickerQueue {
+pub(crate) struct PickerQueueStatus {
     /// The requests that flow control holds back at this picker.
     pub(crate) waiting: Vec<QueuedModel>,
     pub(crate) saturated: Vec<SaturatedModel>,

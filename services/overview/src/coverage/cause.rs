@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use common_server::diagnosis::{Diagnosis, Level};
-use indexer_ingest::{EngineOutage, EventSocket};
+use indexer_ingest::{EngineOutage, EventSocketAvailability};
 
 use super::pooled::PooledEngine;
 
@@ -12,7 +12,7 @@ pub(crate) const START_WITH_EVENTS: &str = "start engines with --kv-events-confi
     (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
 
 #[derive(Debug)]
-pub(super) enum MissingCause {
+pub(super) enum MissingEventsCause {
     Down(EngineOutage),
     Unsupported,
     NoModel,
@@ -25,7 +25,7 @@ pub(super) enum MissingCause {
     Unknown,
 }
 
-impl MissingCause {
+impl MissingEventsCause {
     pub(super) fn of(engine: &PooledEngine<'_>) -> Self {
         let Some(reported) = engine.at_ingestor else {
             return match engine.at_picker {
@@ -41,12 +41,12 @@ impl MissingCause {
         }
 
         match reported.condition.event_socket {
-            EventSocket::Unknown => Self::Unknown,
-            EventSocket::Absent => Self::NoSocket,
-            EventSocket::Elsewhere => Self::OtherHost,
+            EventSocketAvailability::Unknown => Self::Unknown,
+            EventSocketAvailability::Absent => Self::NoSocket,
+            EventSocketAvailability::Elsewhere => Self::OtherHost,
             _ if reported.model.is_none() => Self::NoModel,
-            EventSocket::Unreported => Self::Unreported,
-            EventSocket::Own => Self::NotConnected,
+            EventSocketAvailability::Unreported => Self::Unreported,
+            EventSocketAvailability::Own => Self::NotConnected,
         }
     }
 

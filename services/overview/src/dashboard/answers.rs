@@ -6,7 +6,7 @@ use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterProcess, Processes};
-use crate::learning::FleetLearning;
+use crate::learning::FleetLearningProgress;
 use crate::relay::RelayFailure;
 use crate::trust::TrustSummary;
 
@@ -40,7 +40,7 @@ pub struct FindingsAnswer {
     pub processes: Vec<ListedProcess>,
     /// `None` without a scorer.
     pub index: Option<IndexSummary>,
-    pub learning: Option<FleetLearning>,
+    pub learning: Option<FleetLearningProgress>,
     /// Advice that is no finding.
     pub hint: Option<String>,
     #[serde(flatten)]
@@ -100,7 +100,7 @@ impl ListedProcess {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct IndexSummary {
     pub endpoints: usize,
-    pub models: Vec<ModelSummary>,
+    pub models: Vec<ModelNameAndCommit>,
     #[serde(default)]
     pub trust: Vec<TrustSummary>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -138,7 +138,7 @@ impl PeerSummary {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ModelSummary {
+pub struct ModelNameAndCommit {
     pub name: String,
     /// The commit of the model's files on the hub, or empty.
     pub commit: String,
@@ -146,7 +146,7 @@ pub struct ModelSummary {
 
 impl IndexSummary {
     pub fn of((endpoints, stats): &(Vec<EndpointInfo>, StatsResponse)) -> Self {
-        let models = stats.models.iter().map(|model| ModelSummary {
+        let models = stats.models.iter().map(|model| ModelNameAndCommit {
             name: model.name.clone(),
             commit: model.commit.clone(),
         });

@@ -24,10 +24,10 @@ use crate::cluster::{AskingProcess, InFlightFigures, SaturatedModel};
 use crate::comparison::ComparisonFigures;
 use crate::coverage::EngineCoverage;
 use crate::findings::examine;
-use crate::fleet::{ComponentStatus, Fleet};
+use crate::fleet::{ComponentStatus, FleetStatusBuilder};
 use crate::history::RECENT_S;
 use crate::index_history::IndexSeries;
-use crate::learning::FleetLearning;
+use crate::learning::FleetLearningProgress;
 use crate::overview::Overview;
 use crate::relay::{
     RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready,
@@ -115,7 +115,7 @@ struct OverviewAnswer {
     /// The nodes of each Raft store.
     stores: Vec<Vec<ComponentStatus>>,
     index: Option<IndexFigures>,
-    learning: Option<FleetLearning>,
+    learning: Option<FleetLearningProgress>,
     hint: Option<String>,
     awaits_candidates: bool,
     processes: Vec<ListedProcess>,
@@ -150,11 +150,11 @@ struct TrafficFigures {
     /// Oldest first. The last one ended `age_seconds` ago.
     steps: Vec<DashboardDataPoint>,
     age_seconds: f64,
-    models: Vec<ModelFigures>,
+    models: Vec<ModelTrafficFigures>,
 }
 
 #[derive(Serialize)]
-struct ModelFigures {
+struct ModelTrafficFigures {
     name: String,
     now: DashboardDataPoint,
     total: DashboardDataPoint,
@@ -259,7 +259,7 @@ async fn get_overview(
     let evidence = overview
         .evidence(&processes, asking)
         .map_err(internal_error)?;
-    let fleet = Fleet::of(&evidence);
+    let fleet = FleetStatusBuilder::of(&evidence);
 
     // The first seconds after a start say nothing about the engines.
     let uptime = overview.parts.counter.started_at.elapsed();
@@ -348,7 +348,7 @@ fn traffic_figures(
         history.sum(subject, finest, now.saturating_sub(RECENT_S), end)
     };
     let total = |subject| history.sum(subject, range.resolution(subject), from, end);
-    let models = history.models().map(|name| ModelFigures {
+    let models = history.models().map(|name| ModelTrafficFigures {
         name: name.to_owned(),
         now: recent(SeriesScope::Model(name)),
         total: total(SeriesScope::Model(name)),

@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnosis, Level};
 use indexer_ingest::IngestReport;
 use router_admin::PoolListing;
 
-use super::publisher_context::PublisherContext;
+use super::publisher_context::PublisherDiagnosticEvidence;
 use crate::names::address_of;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
@@ -30,10 +30,10 @@ const ODD_TIER: &str = "odd_tier";
 pub(super) fn publisher_context(
     reports: &[Arc<IngestReport>],
     is_index_full: bool,
-) -> PublisherContext<'_> {
-    let mut context = PublisherContext {
+) -> PublisherDiagnosticEvidence<'_> {
+    let mut context = PublisherDiagnosticEvidence {
         is_index_full,
-        ..PublisherContext::default()
+        ..PublisherDiagnosticEvidence::default()
     };
 
     for report in reports {

@@ -10,7 +10,7 @@ use crate::names::address_of;
 
 /// What is known of publishers besides the scorer's list.
 #[derive(Debug, Default)]
-pub(super) struct PublisherContext<'a> {
+pub(super) struct PublisherDiagnosticEvidence<'a> {
     /// Publishers whose lack of trust is explained by an ingestor's finding.
     pub(super) explained: BTreeSet<&'a str>,
     /// Publishers that are connected to an ingestor.
@@ -37,7 +37,7 @@ pub(super) struct PublisherContext<'a> {
     pub(super) missing: BTreeSet<String>,
 }
 
-impl PublisherContext<'_> {
+impl PublisherDiagnosticEvidence<'_> {
     /// Whether the scorer has lost the store of this cluster.
     pub(super) fn is_stale(&self, cluster: &str) -> bool {
         self.is_scorer_stale && !self.live_stores.contains(cluster)

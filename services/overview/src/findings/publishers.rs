@@ -6,7 +6,7 @@ use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
-use super::publisher_context::{PublisherContext, warning};
+use super::publisher_context::{PublisherDiagnosticEvidence, warning};
 use super::{renamed, trust};
 use crate::coverage::START_WITH_EVENTS;
 use crate::names::publisher_name;
@@ -15,7 +15,7 @@ pub(super) fn endpoints(
     endpoints: &[EndpointInfo],
     now_s: u64,
     silent_after_s: u64,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Vec<Diagnosis> {
     // Endpoints without an incarnation are known only from routes.
     let (heard, unheard): (Vec<_>, Vec<_>) = endpoints
@@ -36,7 +36,7 @@ pub(super) fn endpoints(
     found
 }
 
-fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
+fn no_publisher(context: &PublisherDiagnosticEvidence<'_>) -> Option<Diagnosis> {
     // A pool is routed without events too, and a connected engine may be idle.
     let has_connections = !context.silent_hosts.is_empty() || !context.connected.is_empty();
     if !context.engines.is_empty() || has_connections {
@@ -59,7 +59,7 @@ fn no_publisher(context: &PublisherContext<'_>) -> Option<Diagnosis> {
 fn without_events(
     heard: &[&EndpointInfo],
     unheard: &[&EndpointInfo],
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Vec<Diagnosis> {
     let addresses = |list: &[&EndpointInfo]| -> BTreeSet<String> {
         list.iter()
@@ -114,7 +114,7 @@ fn without_events(
 fn slow_ingestion(
     endpoints: &[&EndpointInfo],
     now_s: u64,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     // The time without contact bounds the error of an engine's clock.
     let lag_s = |endpoint: &EndpointInfo| {
@@ -153,7 +153,7 @@ fn lack_of_contact(
     endpoint: &EndpointInfo,
     now_s: u64,
     silent_after_s: u64,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     let subject = publisher_name(endpoint);
     if endpoint.unheard_ms > 0 {
@@ -182,7 +182,7 @@ fn lack_of_contact(
 fn unheard(
     endpoint: &EndpointInfo,
     subject: &str,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     let is_connected = context.connected.contains(subject) || context.may_be_idle(subject);
     let is_explained = if is_connected {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     fn at(listed: &[EndpointInfo], now_s: u64) -> Vec<Diagnosis> {
-        endpoints(listed, now_s, 300, &PublisherContext::default())
+        endpoints(listed, now_s, 300, &PublisherDiagnosticEvidence::default())
     }
 
     fn routed(address: &str) -> EndpointInfo {
@@ -255,10 +255,10 @@ mod tests {
             unheard_ms: 90_000,
             ..endpoint(Trust::Suspect)
         });
-        let context = PublisherContext {
+        let context = PublisherDiagnosticEvidence {
             is_scorer_stale: true,
             live_stores: ["live"].into(),
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
 
         let found = endpoints(&unheard, 1_040, 300, &context);
@@ -289,9 +289,9 @@ mod tests {
 
     #[test]
     fn routed_peer_without_events_raises_no_finding() {
-        let context = PublisherContext {
+        let context = PublisherDiagnosticEvidence {
             peers: ["10.9.0.1:8080".to_owned()].into(),
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
         let listed = [endpoint(Trust::Exact), routed("10.9.0.1:8080")];
         assert_eq!(endpoints(&listed, 1_010, 300, &context), []);
@@ -299,17 +299,17 @@ mod tests {
 
     #[test]
     fn idle_or_non_publishing_engines_raise_no_finding() {
-        let pool = |can_publish| PublisherContext {
+        let pool = |can_publish| PublisherDiagnosticEvidence {
             engines: [("10.0.0.2:8000".parse().unwrap(), can_publish)].into(),
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
-        let idle = PublisherContext {
+        let idle = PublisherDiagnosticEvidence {
             silent_hosts: ["10.0.0.2".parse().unwrap()].into(),
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
-        let connected = PublisherContext {
+        let connected = PublisherDiagnosticEvidence {
             connected: ["c/10.0.0.2:8000#0"].into(),
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
         let mixed = [endpoint(Trust::Exact), routed("10.0.0.2:8000")];
 
@@ -324,9 +324,9 @@ mod tests {
 
     #[test]
     fn full_index_is_not_blamed_on_publishers() {
-        let context = PublisherContext {
+        let context = PublisherDiagnosticEvidence {
             is_index_full: true,
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
         let listed = [endpoint(Trust::Suspect), endpoint(Trust::Partial)];
         assert_eq!(endpoints(&listed, 1_010, 300, &context), []);
@@ -381,10 +381,10 @@ mod tests {
         assert!(renewed[0].advice.contains("--replay-port"));
 
         let name = BTreeSet::from(["c/10.0.0.1:8000#0"]);
-        let context = PublisherContext {
+        let context = PublisherDiagnosticEvidence {
             explained: name.clone(),
             connected: name,
-            ..PublisherContext::default()
+            ..PublisherDiagnosticEvidence::default()
         };
         assert_eq!(endpoints(&suspect, 2_000, 300, &context), []);
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use common_server::diagnosis::Diagnosis;
 use proto_api::v1::{EndpointInfo, LearningPhase, Trust, TrustReason};
 
-use super::publisher_context::{PublisherContext, warning};
+use super::publisher_context::{PublisherDiagnosticEvidence, warning};
 use crate::learning::phase_of;
 use crate::names::{NAMES_MAX, publisher_name, some_names};
 use crate::trust::meaning_of;
@@ -26,7 +26,10 @@ const SWITCH_FORMAT: &str = "KVAtlas cannot learn this cache, because the store'
     run them without store.keep_format";
 
 /// One event often hits a whole fleet, so many publishers with the same problem share one finding.
-pub(super) fn diagnose(heard: &[&EndpointInfo], context: &PublisherContext<'_>) -> Vec<Diagnosis> {
+pub(super) fn diagnose(
+    heard: &[&EndpointInfo],
+    context: &PublisherDiagnosticEvidence<'_>,
+) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     for endpoint in heard.iter().filter(|endpoint| endpoint.unheard_ms == 0) {
         let subject = publisher_name(endpoint);
@@ -41,7 +44,7 @@ pub(super) fn diagnose(heard: &[&EndpointInfo], context: &PublisherContext<'_>) 
 fn lack_of_trust(
     endpoint: &EndpointInfo,
     subject: &str,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     let reason = endpoint.trust_reason();
     let (expected, advice) = match reason {
@@ -101,7 +104,7 @@ fn lack_of_trust(
 fn incomplete_events(
     endpoint: &EndpointInfo,
     subject: &str,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     // The full index is the finding, unless there is also a loss that nothing repairs.
     if (endpoint.lost == 0 || endpoint.learning.is_some()) && context.is_index_full {
@@ -139,7 +142,7 @@ fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
 }
 
 /// `None` if no setting would have helped, as after a restore of the store.
-fn avoidable_loss(subject: &str, context: &PublisherContext<'_>) -> Option<Diagnosis> {
+fn avoidable_loss(subject: &str, context: &PublisherDiagnosticEvidence<'_>) -> Option<Diagnosis> {
     let has_replay = context.with_replay.contains(subject);
 
     if !has_replay && context.connected.contains(subject) {
@@ -162,7 +165,7 @@ fn avoidable_loss(subject: &str, context: &PublisherContext<'_>) -> Option<Diagn
 fn stays_suspect(
     endpoint: &EndpointInfo,
     subject: &str,
-    context: &PublisherContext<'_>,
+    context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Diagnosis> {
     if endpoint.lost > 0 && endpoint.learning.is_none() {
         let seen = format!("trust suspect: {} messages lost", endpoint.lost);
@@ -242,7 +245,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::findings::{FindingInputs, examine};
+    use crate::findings::{ClusterDiagnosticSnapshot, examine};
 
     fn lossy(trust: Trust, phase: Option<LearningPhase>) -> EndpointInfo {
         EndpointInfo {
@@ -283,10 +286,10 @@ mod tests {
         }
 
         let report = json!({"publishers": publishers, "findings": findings});
-        examine(&FindingInputs {
+        examine(&ClusterDiagnosticSnapshot {
             index: Some((endpoints, StatsResponse::default())),
             ingestors: vec![Arc::new(serde_json::from_value(report).unwrap())],
-            ..FindingInputs::default()
+            ..ClusterDiagnosticSnapshot::default()
         })
     }
 

@@ -7,12 +7,12 @@ use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use scorer_server::SharedTierSettings;
 
-use super::FindingInputs;
+use super::ClusterDiagnosticSnapshot;
 use crate::names::some_names;
 
 /// A mistyped engine of a shared tier would never be scored with the tier's blocks.
 pub(super) fn unknown_tier_endpoints(
-    evidence: &FindingInputs,
+    evidence: &ClusterDiagnosticSnapshot,
     index: &[EndpointInfo],
 ) -> Vec<Diagnosis> {
     // Without a pool, an idle engine is unknown too.
@@ -64,7 +64,7 @@ fn names_indexed(named: &Candidate, indexed: &EndpointInfo) -> bool {
 }
 
 /// These are no findings, because a model may be scaled to zero, and a tier may get only evicted blocks.
-pub(super) fn hints(evidence: &FindingInputs) -> Vec<String> {
+pub(super) fn hints(evidence: &ClusterDiagnosticSnapshot) -> Vec<String> {
     let Some((index, stats)) = &evidence.index else {
         return Vec::new();
     };
@@ -145,11 +145,11 @@ mod tests {
             "engines": [{"address": "10.0.0.2:8000", "can_publish": true}]});
         let tiers = json!([{"medium": "cpu"},
             {"medium": "disk", "endpoints": ["c/10.0.0.1", "10.0.0.2", "10.0.0.2:80"]}]);
-        let evidence = FindingInputs {
+        let evidence = ClusterDiagnosticSnapshot {
             index: Some((index.clone(), stats)),
             ingestors: vec![from_value(report).unwrap()],
             shared_tiers: from_value(tiers).unwrap(),
-            ..FindingInputs::default()
+            ..ClusterDiagnosticSnapshot::default()
         };
 
         let [found] = unknown_tier_endpoints(&evidence, &index)

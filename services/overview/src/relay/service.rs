@@ -9,7 +9,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request as HttpRequest, Uri};
 use common_live::MESSAGE_BYTES_MAX;
-use common_server::guard::RequestTimeout;
+use common_server::guard::RequestTimeoutLayer;
 use proto_api::v1::operators_server::{self, Operators, OperatorsServer};
 use proto_api::v1::{RelayEnginesRequest, RelayEnginesResponse, RelayRequest, RelayResponse};
 use scorer_server::ExtraServices;
@@ -73,7 +73,7 @@ pub fn add_relay_service(
     };
     let server = OperatorsServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
 
-    let timeout = RequestTimeout {
+    let timeout = RequestTimeoutLayer {
         limit: CALL_TIMEOUT,
         refusal: |limit| {
             Status::deadline_exceeded(format!("no response within {limit:?}")).into_http()

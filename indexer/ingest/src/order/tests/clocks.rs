@@ -13,7 +13,7 @@ struct Bench {
     sequencer: Sequencer,
     state: State,
     published: Vec<PendingMessage>,
-    notes: Vec<SequencerNote>,
+    notes: Vec<SequencerDiagnosticEvent>,
     /// Replays asked for: tries before each.
     replays: Vec<u32>,
 }
@@ -153,7 +153,8 @@ fn clock_set_back_without_replay_is_followed_as_suspect() {
     }
     let cursor = bench.cursor();
     assert_eq!((cursor.next, cursor.trust), (5, Trust::Suspect));
-    let set = |note: &&SequencerNote| matches!(note, SequencerNote::ClockWentBack);
+    let set =
+        |note: &&SequencerDiagnosticEvent| matches!(note, SequencerDiagnosticEvent::ClockWentBack);
     assert_eq!(bench.notes.iter().filter(set).count(), 1);
 }
 
@@ -169,7 +170,11 @@ fn clock_set_back_with_replay_stays_exact() {
     let cursor = bench.cursor();
     assert_eq!((cursor.next, cursor.trust), (5, Trust::Exact));
     assert_eq!(cursor.incarnation.0, 2, "one reset");
-    assert!(bench.notes.contains(&SequencerNote::ClockWentBack));
+    assert!(
+        bench
+            .notes
+            .contains(&SequencerDiagnosticEvent::ClockWentBack)
+    );
     assert!(bench.replays.len() <= 2, "{:?}", bench.replays);
 }
 
@@ -274,7 +279,7 @@ fn live_message_with_replay_end_marker_is_ignored() {
     let mut mark = bench.published[0].clone();
     mark.message.sequence = u64::MAX;
     bench.deliver(mark);
-    assert_eq!(bench.notes, [SequencerNote::EndMark]);
+    assert_eq!(bench.notes, [SequencerDiagnosticEvent::EndMark]);
 
     bench.live(101 * SECOND);
     assert_eq!(

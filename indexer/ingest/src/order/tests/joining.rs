@@ -104,7 +104,7 @@ fn gap_filled_by_the_previous_ingestor_keeps_trust_exact() {
         hear(&mut old, &mut state, 1);
 
         while new.awaits_cross_check() {
-            new.apply_cross_check(CrossCheckResult::NobodyHears);
+            new.apply_cross_check(LeaseCrossCheckVerdict::NobodyHears);
             settle(&mut new, &mut state);
         }
         assert_eq!(next_and_trust(&state), (first + 1, trust));
@@ -120,7 +120,10 @@ fn a_wrapped_replay_is_read_once_and_reports_no_loss() {
     settle(&mut sequencer, &mut state);
 
     assert_eq!(next_and_trust(&state), (40, Trust::Partial));
-    assert_eq!(sequencer.take_notes(), [SequencerNote::JoinedLate(30)]);
+    assert_eq!(
+        sequencer.take_notes(),
+        [SequencerDiagnosticEvent::JoinedLate(30)]
+    );
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn replay_buffer_wrapping_during_the_first_replay_makes_trust_partial() {
     assert!(
         !notes.iter().any(|note| matches!(
             note,
-            SequencerNote::GapGivenUp(_) | SequencerNote::ResetNeeded
+            SequencerDiagnosticEvent::GapGivenUp(_) | SequencerDiagnosticEvent::ResetNeeded
         )),
         "{notes:?}"
     );
@@ -180,7 +183,10 @@ fn every_loss_is_reported_though_the_publisher_is_suspect() {
     assert_eq!(next_and_trust(&state), (6, Trust::Suspect));
     assert_eq!(
         sequencer.take_notes(),
-        [SequencerNote::GapGivenUp(1), SequencerNote::GapGivenUp(2)]
+        [
+            SequencerDiagnosticEvent::GapGivenUp(1),
+            SequencerDiagnosticEvent::GapGivenUp(2)
+        ]
     );
 }
 

@@ -18,13 +18,13 @@ fn verified(replayable: bool, found: Option<Cursor>) -> Sequencer {
 
 fn answer(sequencer: &mut Sequencer, found: Option<Cursor>) {
     assert!(sequencer.has_work());
-    assert_eq!(take(sequencer), Some(AppendWork::AskCursor));
-    sequencer.done(AppendWork::AskCursor, &at(found));
+    assert_eq!(take(sequencer), Some(PlannedStoreCommand::AskCursor));
+    sequencer.done(PlannedStoreCommand::AskCursor, &at(found));
 }
 
-fn suspect_at(next: u64) -> AppendWork {
+fn suspect_at(next: u64) -> PlannedStoreCommand {
     let incarnation = Some(Incarnation(1));
-    AppendWork::Gap { incarnation, next }
+    PlannedStoreCommand::Gap { incarnation, next }
 }
 
 #[test]

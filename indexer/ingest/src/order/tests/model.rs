@@ -116,7 +116,7 @@ impl World {
         self.given_up |= self
             .sequencer
             .take_notes()
-            .contains(&SequencerNote::ReplayGivenUp);
+            .contains(&SequencerDiagnosticEvent::ReplayGivenUp);
     }
 
     fn publish(&mut self, store: bool, delivered: bool) {

@@ -38,7 +38,7 @@ fn failed_replay_resumes_then_gives_up_the_gap() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::Gap {
+        PlannedStoreCommand::Gap {
             incarnation: Some(Incarnation(1)),
             next: 9
         }
@@ -68,7 +68,7 @@ fn empty_replay_below_the_cursor_resets_the_publisher() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::Reset {
+        PlannedStoreCommand::Reset {
             incarnation: Incarnation(3)
         }
     );
@@ -101,7 +101,7 @@ fn replay_overlap_with_older_timestamp_resets_the_publisher() {
 
     assert_eq!(
         work,
-        AppendWork::Reset {
+        PlannedStoreCommand::Reset {
             incarnation: Incarnation(1)
         }
     );
@@ -116,7 +116,7 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::AskCursor,
+        PlannedStoreCommand::AskCursor,
         "the state has not been heard yet"
     );
 
@@ -124,7 +124,7 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::Reset {
+        PlannedStoreCommand::Reset {
             incarnation: Incarnation(7)
         }
     );
@@ -142,7 +142,7 @@ fn live_messages_dropped_during_replay_are_replayed_later() {
     (0..6).for_each(|number| sequencer.live(entry(number, number), true, true));
     sequencer.live(entry(6, 6), true, false);
     let notes = sequencer.take_notes();
-    assert_eq!(notes, [SequencerNote::HeldDropped; 3]);
+    assert_eq!(notes, [SequencerDiagnosticEvent::HeldDropped; 3]);
     assert!(sequencer.held_bytes() > 0);
 
     let order = replay(&mut sequencer, None);
@@ -171,7 +171,7 @@ fn replay_skips_messages_appended_by_another_ingestor() {
     let mut sequencer = Sequencer::new(rules(true));
     let ask = |sequencer: &mut Sequencer, next| {
         let work = take(sequencer).unwrap();
-        assert_eq!(work, AppendWork::AskCursor);
+        assert_eq!(work, PlannedStoreCommand::AskCursor);
         sequencer.done(work, &at(cursor(1, next, 10 + next)));
         assert_eq!(sequencer.take_replay(), None);
         sequencer.take_pause()
@@ -234,7 +234,7 @@ fn refused_publisher_drops_its_pending_messages() {
     );
 
     assert!(sequencer.idle());
-    assert_eq!(sequencer.take_notes(), [SequencerNote::Refused]);
+    assert_eq!(sequencer.take_notes(), [SequencerDiagnosticEvent::Refused]);
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn live_messages_go_on_while_the_replay_socket_does_not_answer() {
     let incarnation = Some(Incarnation(3));
     assert_eq!(
         work,
-        AppendWork::Gap {
+        PlannedStoreCommand::Gap {
             incarnation,
             next: 6
         }

@@ -54,7 +54,7 @@ pub(super) fn gap(cursor: Option<Cursor>, expected: u64, found: u64) -> Outcome 
     }
 }
 
-pub(super) fn take(sequencer: &mut Sequencer) -> Option<AppendWork> {
+pub(super) fn take(sequencer: &mut Sequencer) -> Option<PlannedStoreCommand> {
     sequencer.take(100, 1 << 20)
 }
 
@@ -70,16 +70,19 @@ pub(super) fn replay(sequencer: &mut Sequencer, cursor: Option<Cursor>) -> Repla
         // A new replay may begin while the publisher is still to be marked suspect.
         let work = take(sequencer).expect("work, or a replay");
         assert!(
-            matches!(work, AppendWork::AskCursor | AppendWork::Gap { .. }),
+            matches!(
+                work,
+                PlannedStoreCommand::AskCursor | PlannedStoreCommand::Gap { .. }
+            ),
             "{work:?}"
         );
         sequencer.done(work, &at(cursor));
     }
 }
 
-fn sequences(work: &AppendWork) -> Vec<u64> {
+fn sequences(work: &PlannedStoreCommand) -> Vec<u64> {
     match work {
-        AppendWork::Messages(entries) => {
+        PlannedStoreCommand::Messages(entries) => {
             entries.iter().map(|entry| entry.message.sequence).collect()
         }
         other => panic!("expected events, got {other:?}"),
@@ -132,7 +135,7 @@ fn gap_without_replay_is_declared_and_append_is_retried() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::Gap {
+        PlannedStoreCommand::Gap {
             incarnation: None,
             next: 7
         }
@@ -140,7 +143,10 @@ fn gap_without_replay_is_declared_and_append_is_retried() {
 
     sequencer.done(work, &at(cursor(1, 7, 0)));
     append(&mut sequencer, &[7], &at(cursor(1, 8, 10)));
-    assert_eq!(sequencer.take_notes(), [SequencerNote::JoinedLate(7)]);
+    assert_eq!(
+        sequencer.take_notes(),
+        [SequencerDiagnosticEvent::JoinedLate(7)]
+    );
 }
 
 #[test]
@@ -156,7 +162,7 @@ fn engine_change_resets_incarnation_despite_consecutive_sequence() {
 
     let work = take(&mut sequencer).unwrap();
     let incarnation = Incarnation(1);
-    assert_eq!(work, AppendWork::Reset { incarnation });
+    assert_eq!(work, PlannedStoreCommand::Reset { incarnation });
 
     sequencer.done(work, &at(None));
     append(&mut sequencer, &[1], &at(cursor(2, 2, 20)));
@@ -185,7 +191,10 @@ fn gap_replay_starts_one_message_before_the_gap() {
 
     sequencer.replay_ended(order.run, ReplayEnd::Complete);
     append(&mut sequencer, &[10], &at(cursor(1, 11, 20)));
-    assert_eq!(sequencer.take_notes(), [SequencerNote::GapFound(4)]);
+    assert_eq!(
+        sequencer.take_notes(),
+        [SequencerDiagnosticEvent::GapFound(4)]
+    );
 }
 
 #[test]
@@ -202,7 +211,7 @@ fn messages_older_than_replay_buffer_are_declared_lost() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        AppendWork::Gap {
+        PlannedStoreCommand::Gap {
             incarnation: None,
             next: 30
         }

@@ -89,10 +89,10 @@ fn is_right(known: &ReplicatedPublisher, engine: &EngineServer) -> bool {
 #[derive(Default)]
 pub(super) struct NeedlessDowngradeCheck {
     /// By engine and connection.
-    connections: BTreeMap<(usize, Subscription), Connection>,
+    connections: BTreeMap<(usize, Subscription), ObservedSubscription>,
 }
 
-struct Connection {
+struct ObservedSubscription {
     opened_at: Instant,
     is_broken: bool,
     /// The incarnation that was right while the connection was unbroken.
@@ -125,11 +125,14 @@ impl NeedlessDowngradeCheck {
 
         for subscription in engine.subscriptions() {
             let key = (engine.number, subscription);
-            let connection = self.connections.entry(key).or_insert_with(|| Connection {
-                opened_at: Instant::now(),
-                is_broken: false,
-                right: None,
-            });
+            let connection = self
+                .connections
+                .entry(key)
+                .or_insert_with(|| ObservedSubscription {
+                    opened_at: Instant::now(),
+                    is_broken: false,
+                    right: None,
+                });
 
             let ingestor = Machine::Ingestor(subscription.ingestor);
             let is_refused = network

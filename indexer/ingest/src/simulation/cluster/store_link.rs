@@ -28,7 +28,7 @@ pub(super) enum BatchKind {
 
 /// The batches that arrive late, over all links.
 #[derive(Default)]
-pub(super) struct LateBatches {
+pub(super) struct BatchDelaySchedule {
     /// The next batch of each kind takes this long, whatever becomes of its ingestor and its link.
     pub(super) delays: BTreeMap<BatchKind, Duration>,
     last_arrives_at: Option<Instant>,
@@ -40,7 +40,7 @@ pub(super) struct LateBatches {
 pub(super) struct StoreLink {
     pub(super) store: Arc<Store>,
     pub(super) network: Arc<Network>,
-    pub(super) late: Arc<Mutex<LateBatches>>,
+    pub(super) late: Arc<Mutex<BatchDelaySchedule>>,
     pub(super) ingestor: Machine,
     /// Cancelled when the ingestor's process has ended.
     pub(super) ended: CancellationToken,
@@ -87,7 +87,7 @@ impl IndexWriter for StoreLink {
     }
 }
 
-impl LateBatches {
+impl BatchDelaySchedule {
     /// Returns the time until the last delayed batch arrives.
     pub(super) fn stop_delaying(&mut self) -> Duration {
         self.delays.clear();

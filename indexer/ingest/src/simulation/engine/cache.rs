@@ -14,7 +14,7 @@ pub(super) struct Block {
 }
 
 /// A copy that is in use, and so cannot be evicted.
-pub(super) struct UsedCopy(usize);
+pub(super) struct PinnedBlockSlot(usize);
 
 #[derive(Default)]
 pub(super) struct Cache {
@@ -53,18 +53,18 @@ impl Cache {
     }
 
     /// Uses the oldest copy of a block, as vLLM does.
-    pub(super) fn reuse(&mut self, key: BlockKey) -> Option<UsedCopy> {
+    pub(super) fn reuse(&mut self, key: BlockKey) -> Option<PinnedBlockSlot> {
         let at = self.copies.get(&key)?[0];
         let slot = &mut self.slots[at];
         if slot.users == 0 {
             self.unused.remove(&slot.release);
         }
         slot.users += 1;
-        Some(UsedCopy(at))
+        Some(PinnedBlockSlot(at))
     }
 
     /// Adds a copy. Also returns the block that was evicted for it.
-    pub(super) fn insert(&mut self, block: Block) -> (UsedCopy, Option<Block>) {
+    pub(super) fn insert(&mut self, block: Block) -> (PinnedBlockSlot, Option<Block>) {
         let slot = Slot {
             block,
             users: 1,
@@ -82,12 +82,12 @@ impl Cache {
         };
 
         self.copies.entry(block.key).or_default().push(at);
-        (UsedCopy(at), evicted)
+        (PinnedBlockSlot(at), evicted)
     }
 
     /// Releases the last copy first, so that a chain is evicted from its end.
-    pub(super) fn release(&mut self, chain: impl DoubleEndedIterator<Item = UsedCopy>) {
-        for UsedCopy(at) in chain.rev() {
+    pub(super) fn release(&mut self, chain: impl DoubleEndedIterator<Item = PinnedBlockSlot>) {
+        for PinnedBlockSlot(at) in chain.rev() {
             let slot = &mut self.slots[at];
             slot.users -= 1;
             if slot.users == 0 {

@@ -1,7 +1,7 @@
 //! The hashes by which an engine names its blocks. The tests of `proto-model` compare these functions
 //! with real engines.
 
-use proto_model::engine::{EngineExtras, EngineHasher, HashAlgorithm, HashRules};
+use proto_model::engine::{BlockHashExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::linking::HashScheme;
 use proto_model::{EngineHash, ExtraKeyRef};
 
@@ -36,7 +36,7 @@ impl BlockHasher {
             .salt
             .as_ref()
             .map(|salt| ExtraKeyRef::Text(salt.expose()));
-        let mut extras = EngineExtras {
+        let mut extras = BlockHashExtras {
             lora: adapter.map(|lora| hasher.lora_key(lora).expect("it has a path")),
             keys: salt.as_slice(),
             lookahead: &[],

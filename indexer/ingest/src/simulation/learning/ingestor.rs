@@ -17,19 +17,19 @@ use crate::simulation::feed::{AppendDelivery, EngineEventFeed};
 use crate::translate::models::Models;
 use crate::translate::pending::PendingMessage;
 use crate::translate::{
-    HashSettingsProbe, OffloadedLimits, PayloadReader, PayloadSettings, TranslateContext,
-    Translator,
+    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, PayloadReader,
+    SharedTranslatorResources, Translator,
 };
 
 pub(super) struct Ingestor {
     pub(super) feed: EngineEventFeed,
-    translation: Translation,
+    translation: TranslationPipeline,
 }
 
-struct Translation {
+struct TranslationPipeline {
     reader: PayloadReader,
     translator: Translator,
-    context: TranslateContext,
+    context: SharedTranslatorResources,
 }
 
 impl Ingestor {
@@ -38,7 +38,7 @@ impl Ingestor {
         feed.connect();
         Self {
             feed,
-            translation: Translation::new(publisher, setup),
+            translation: TranslationPipeline::new(publisher, setup),
         }
     }
 
@@ -63,7 +63,7 @@ impl Ingestor {
     }
 }
 
-impl Translation {
+impl TranslationPipeline {
     fn new(publisher: &Publisher, setup: EngineSetup) -> Self {
         let mut model = ModelSettings::new("m");
         model.reports_reuse = setup.design == EngineVariant::ReportsReuse;
@@ -73,12 +73,12 @@ impl Translation {
         let findings = Findings::new(10, metrics.findings.clone());
         let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
         Self {
-            reader: PayloadReader::new(PayloadSettings {
+            reader: PayloadReader::new(PayloadDecodeSettings {
                 limits: DecodeLimits::DEFAULT,
                 keep_originals: Default::default(),
             }),
             translator: Translator::new(Arc::new(publisher.clone()), model),
-            context: TranslateContext::new(
+            context: SharedTranslatorResources::new(
                 findings,
                 metrics,
                 HashSettingsProbe::default(),

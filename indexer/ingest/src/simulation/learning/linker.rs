@@ -5,11 +5,11 @@ use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use proto_model::linking::{HashScheme, PromptChain};
+use proto_model::linking::{HashScheme, PromptKeysAndHashes};
 use proto_model::{Ancestry, Question};
 
 use crate::simulation::Random;
-use crate::simulation::replica::Replica;
+use crate::simulation::replica::DeltaBuiltIndexModel;
 use crate::simulation::request::Request;
 
 const RECENT_PROMPTS: usize = 8;
@@ -27,7 +27,7 @@ pub(super) struct Linker {
 struct SeenPrompt {
     request: Rc<Request>,
     /// One for each way to hash the prompt. The last one has only keys.
-    chains: OnceCell<Vec<PromptChain>>,
+    chains: OnceCell<Vec<PromptKeysAndHashes>>,
 }
 
 impl Linker {
@@ -41,7 +41,7 @@ impl Linker {
         }
     }
 
-    pub(super) fn see_prompt(&mut self, request: &Rc<Request>, replica: &Replica) {
+    pub(super) fn see_prompt(&mut self, request: &Rc<Request>, replica: &DeltaBuiltIndexModel) {
         let prompt = SeenPrompt {
             request: Rc::clone(request),
             chains: OnceCell::new(),

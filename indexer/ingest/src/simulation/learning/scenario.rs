@@ -2,7 +2,7 @@
 
 use proto_model::Rules;
 
-use super::workload::Traffic;
+use super::workload::WorkloadKind;
 use crate::simulation::Random;
 use crate::simulation::design::EngineVariant;
 
@@ -24,7 +24,7 @@ pub(super) struct Scenario {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EngineSetup {
     pub(super) design: EngineVariant,
-    pub(super) traffic: Traffic,
+    pub(super) traffic: WorkloadKind,
     /// Whether the engine has replaced its cache before anybody listens.
     pub(super) is_warm: bool,
     /// Messages kept for replays; 0 without a replay socket.
@@ -123,10 +123,10 @@ impl EngineSetup {
         Self {
             design,
             traffic: random.pick(&[
-                Traffic::Chats,
-                Traffic::Agents,
-                Traffic::Documents,
-                Traffic::ShortPrompts,
+                WorkloadKind::Chats,
+                WorkloadKind::Agents,
+                WorkloadKind::Documents,
+                WorkloadKind::ShortPrompts,
             ]),
             is_warm: random.chance(70),
             kept: random.pick(&[0, 8]),

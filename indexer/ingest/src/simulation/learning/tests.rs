@@ -8,7 +8,7 @@ use proto_model::Rules;
 use super::checks::{Checks, PredictionCounts, Violation};
 use super::run;
 use super::scenario::{EngineSetup, Incident, Scenario};
-use super::workload::Traffic;
+use super::workload::WorkloadKind;
 use crate::simulation::design::EngineVariant;
 
 /// About one seed in 80 has a shortfall. The limit leaves room for chance in any range of 5,000.
@@ -122,7 +122,7 @@ fn many_fleets_learn() {
 fn cold_engine(design: EngineVariant) -> EngineSetup {
     EngineSetup {
         design,
-        traffic: Traffic::Chats,
+        traffic: WorkloadKind::Chats,
         is_warm: false,
         kept: 8,
         reports_size: false,
@@ -145,7 +145,7 @@ fn only_learning_learns_a_system_prompt_that_is_older_than_the_replay() {
     for (design, kept) in [(EngineVariant::Vllm, 8), (EngineVariant::Sglang, 0)] {
         let engine = EngineSetup {
             design,
-            traffic: Traffic::Documents,
+            traffic: WorkloadKind::Documents,
             is_warm: true,
             kept,
             reports_size: false,
@@ -165,7 +165,7 @@ fn only_learning_learns_a_system_prompt_that_is_older_than_the_replay() {
 fn only_learning_drops_the_blocks_whose_removal_was_missed() {
     let three_outages = |rules, design| {
         let mut scenario = Scenario::calm(rules, cold_engine(design));
-        scenario.engines[0].traffic = Traffic::Documents;
+        scenario.engines[0].traffic = WorkloadKind::Documents;
         scenario.incidents =
             [Incident::Calm { steps: 40 }, Incident::Outage { steps: 40 }].repeat(3);
         run(&scenario).remove(0)
@@ -184,7 +184,12 @@ fn only_learning_drops_the_blocks_whose_removal_was_missed() {
 }
 
 /// By how many points fewer predictions are right if the index notices its losses than if it does not.
-fn cost_of_reacting(rules: Rules, design: EngineVariant, traffic: Traffic, every: usize) -> f64 {
+fn cost_of_reacting(
+    rules: Rules,
+    design: EngineVariant,
+    traffic: WorkloadKind,
+    every: usize,
+) -> f64 {
     let [noticed, hidden] = [false, true].map(|is_hidden| {
         let mut tally = PredictionCounts::default();
         for seed in 0..2 {
@@ -211,10 +216,10 @@ fn cost_of_reacting(rules: Rules, design: EngineVariant, traffic: Traffic, every
 #[test]
 fn learning_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
     for (design, traffic) in [
-        (EngineVariant::Vllm, Traffic::Chats),
-        (EngineVariant::SparseWindow, Traffic::Agents),
-        (EngineVariant::CpuTier, Traffic::ManyCustomers),
-        (EngineVariant::Mamba, Traffic::LargeBlocks),
+        (EngineVariant::Vllm, WorkloadKind::Chats),
+        (EngineVariant::SparseWindow, WorkloadKind::Agents),
+        (EngineVariant::CpuTier, WorkloadKind::ManyCustomers),
+        (EngineVariant::Mamba, WorkloadKind::LargeBlocks),
     ] {
         for every in [usize::MAX, 100] {
             let cost = cost_of_reacting(Rules::NEWEST, design, traffic, every);
@@ -226,8 +231,8 @@ fn learning_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() 
 #[test]
 fn sweeping_at_every_gap_lowers_prediction_accuracy_by_more_than_two_points() {
     for (design, traffic) in [
-        (EngineVariant::CpuTier, Traffic::ManyCustomers),
-        (EngineVariant::Mamba, Traffic::LargeBlocks),
+        (EngineVariant::CpuTier, WorkloadKind::ManyCustomers),
+        (EngineVariant::Mamba, WorkloadKind::LargeBlocks),
     ] {
         let cost = cost_of_reacting(Rules::FOURTH, design, traffic, usize::MAX);
         assert!(cost > 2.0, "{design:?}: {cost:.1} points");

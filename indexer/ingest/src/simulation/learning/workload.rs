@@ -11,7 +11,7 @@ use crate::simulation::request::{BLOCK_TOKENS, Prompt, Request};
 const CONTEXT_TOKENS: usize = 17 * BLOCK_TOKENS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Traffic {
+pub(super) enum WorkloadKind {
     Chats,
     /// A few sessions with many turns, which sometimes rewrite their last tokens.
     Agents,
@@ -27,14 +27,14 @@ pub(super) enum Traffic {
 }
 
 pub(super) struct Workload {
-    traffic: Traffic,
+    traffic: WorkloadKind,
     random: Random,
     system_prompts: Vec<Prompt>,
     waiting: VecDeque<Prompt>,
 }
 
 impl Workload {
-    pub(super) fn new(traffic: Traffic, has_adapter: bool, random: Random) -> Self {
+    pub(super) fn new(traffic: WorkloadKind, has_adapter: bool, random: Random) -> Self {
         // All have one length and begin alike, so that only a block's hash tells what it follows.
         let system_prompt = |first: TokenId| Prompt {
             tokens: (0..8).chain(first..first + 9).collect(),
@@ -58,15 +58,15 @@ impl Workload {
 
     pub(super) fn next_request(&mut self) -> Request {
         match self.traffic {
-            Traffic::Chats => self.next_turn(6, 70),
-            Traffic::Agents => self.next_turn(4, 100),
-            Traffic::Documents => self.next_document(),
-            Traffic::ShortPrompts => self.next_short_prompt(),
-            Traffic::ManyCustomers => {
+            WorkloadKind::Chats => self.next_turn(6, 70),
+            WorkloadKind::Agents => self.next_turn(4, 100),
+            WorkloadKind::Documents => self.next_document(),
+            WorkloadKind::ShortPrompts => self.next_short_prompt(),
+            WorkloadKind::ManyCustomers => {
                 let prompt = self.customer_prompt(24, 5);
                 self.with_reply(prompt)
             }
-            Traffic::LargeBlocks => {
+            WorkloadKind::LargeBlocks => {
                 let prompt = self.customer_prompt(18, 4);
                 if self.random.chance(10) {
                     self.with_reply(prompt)
@@ -85,7 +85,7 @@ impl Workload {
 
         let next = self.waiting.remove(self.random.below(conversations / 2));
         let mut prompt = next.expect("a conversation waits");
-        if self.traffic == Traffic::Agents && self.random.chance(20) {
+        if self.traffic == WorkloadKind::Agents && self.random.chance(20) {
             prompt.tokens.truncate(prompt.tokens.len() - 6);
         }
         prompt.tokens.extend(self.text(2, 12));

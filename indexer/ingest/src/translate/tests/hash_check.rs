@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto_model::engine::{
-    EngineChain, EngineExtras, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
+    BlockHashExtras, EngineChainHasher, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
 };
 use proto_model::{EngineHash, ExtraKey, Medium};
 
@@ -12,7 +12,7 @@ use crate::ModelSettings;
 use crate::decode::{BlockStored, ExtraKeys};
 use crate::findings::FindingKind;
 use crate::translate::HashSettingsProbe;
-use crate::translate::hash_check::{HashCheck, HashVerdict};
+use crate::translate::hash_check::{EngineHashVerifier, HashVerdict};
 
 fn hasher(algorithm: HashAlgorithm, seed: &str) -> Arc<EngineHasher> {
     Arc::new(EngineHasher::new(HashRules::new(algorithm, Some(seed.to_owned()), None)).unwrap())
@@ -20,7 +20,7 @@ fn hasher(algorithm: HashAlgorithm, seed: &str) -> Arc<EngineHasher> {
 
 /// An event as an engine would publish it whose hashes continue this chain.
 fn event(
-    chain: &mut EngineChain<'_>,
+    chain: &mut EngineChainHasher<'_>,
     parent: Option<EngineHash>,
     token_ids: Vec<u32>,
     salt: Option<&str>,
@@ -34,7 +34,7 @@ fn event(
             .into_iter()
             .collect();
         let refs: Vec<_> = keys.iter().map(ExtraKey::borrowed).collect();
-        let extras = EngineExtras {
+        let extras = BlockHashExtras {
             lora: None,
             keys: &refs,
             lookahead: &[],
@@ -66,7 +66,7 @@ fn hash_check_gives_no_verdict_for_a_multimodal_block() {
     let mut stored = event(&mut hasher.root(), None, (0..8).collect(), None);
     stored.token_ids[6] = proto_model::FIRST_MEDIA_TOKEN;
 
-    let verdicts = HashCheck::new(Arc::clone(&hasher), 100).check(&stored, None);
+    let verdicts = EngineHashVerifier::new(Arc::clone(&hasher), 100).check(&stored, None);
     assert_eq!(verdicts, [HashVerdict::Match, HashVerdict::Unknown]);
 }
 
@@ -84,7 +84,7 @@ fn hash_check_follows_chains_across_events_for_every_algorithm() {
         let parent = first.block_hashes.last().copied();
         let second = event(&mut chain, parent, (8..16).collect(), None);
 
-        let mut check = HashCheck::new(Arc::clone(&hasher), 100);
+        let mut check = EngineHashVerifier::new(Arc::clone(&hasher), 100);
         assert_eq!(
             check.check(&first, None),
             [HashVerdict::Match; 2],
@@ -103,7 +103,7 @@ fn hash_check_gives_no_verdict_for_a_block_with_an_unknown_parent() {
     let hasher = hasher(HashAlgorithm::Sha256Cbor, "42");
     let mut chain = hasher.root();
     let event = event(&mut chain, Some(EngineHash(9)), (0..4).collect(), None);
-    let mut check = HashCheck::new(Arc::clone(&hasher), 100);
+    let mut check = EngineHashVerifier::new(Arc::clone(&hasher), 100);
     assert_eq!(check.check(&event, None), [HashVerdict::Unknown]);
 }
 
@@ -115,7 +115,7 @@ fn hash_check_detects_wrong_seed_and_names_the_right_one() {
     let mut chain = engine.root();
     let event = event(&mut chain, None, (0..8).collect(), None);
 
-    let mut check = HashCheck::new(ours, 100);
+    let mut check = EngineHashVerifier::new(ours, 100);
     let verdicts = check.check(&event, None);
     assert!(matches!(
         verdicts[..],

@@ -1,7 +1,7 @@
 //! What the engines' hashes tell of their settings.
 
 use proto_model::engine::{
-    EngineExtras, EngineHasher, HashAlgorithm, HashRules, hash_of_tokens, sglang,
+    BlockHashExtras, EngineHasher, HashAlgorithm, HashRules, hash_of_tokens, sglang,
 };
 use proto_model::opaque_local_hash;
 
@@ -32,7 +32,9 @@ fn hidden_extra_keys_make_a_block_opaque_without_a_finding() {
     config.hash = Some(rules);
     let (mut translator, context) = (translator("e", config), context());
 
-    let plain = hasher.root().push(&[0, 1, 2, 3], &EngineExtras::default());
+    let plain = hasher
+        .root()
+        .push(&[0, 1, 2, 3], &BlockHashExtras::default());
     let hidden = || ExtraKeys::NotPublished;
     let event = BlockStored {
         extra_keys: hidden(),
@@ -77,7 +79,7 @@ fn other_hashes_are_reported_only_until_a_first_block_matches() {
     let tokens = [0, 1, 2, 3];
     let rules = HashRules::new(HashAlgorithm::Sha256Cbor, None, None);
     let hasher = EngineHasher::new(rules.clone()).unwrap();
-    let of_vllm = hasher.root().push(&tokens, &EngineExtras::default());
+    let of_vllm = hasher.root().push(&tokens, &BlockHashExtras::default());
 
     for (engine, hash, right) in [
         (EngineKind::Vllm, Some(rules), of_vllm),
@@ -133,7 +135,7 @@ fn differing_hash_seeds_are_reported_without_configuration() {
         let hasher = EngineHasher::new(rules).unwrap();
         hasher
             .root()
-            .push(&[0, 1, 2, 3], &EngineExtras::default())
+            .push(&[0, 1, 2, 3], &BlockHashExtras::default())
             .0
     };
     let context = context();

@@ -6,7 +6,7 @@ mod isolation;
 use std::collections::BTreeSet;
 
 use indexer_state::{State, StateLimits};
-use proto_model::{BlockKey, Command, ContentChain, Delta, KeySpace, Rules, Trust};
+use proto_model::{BlockKey, Command, ContentChainHasher, Delta, KeySpace, Rules, Trust};
 use rmpv::Value;
 
 use super::*;
@@ -17,7 +17,7 @@ use crate::translate::pending::events_command;
 /// Decoder, translator and state for one publisher.
 struct Pipeline {
     translator: Translator,
-    context: TranslateContext,
+    context: SharedTranslatorResources,
     state: State,
     sequence: u64,
 }
@@ -51,7 +51,7 @@ impl Pipeline {
     }
 
     fn send_payload(&mut self, payload: &[u8]) {
-        let mut reader = PayloadReader::new(PayloadSettings {
+        let mut reader = PayloadReader::new(PayloadDecodeSettings {
             limits: DecodeLimits::DEFAULT,
             keep_originals: Default::default(),
         });
@@ -106,7 +106,7 @@ impl Pipeline {
         };
         let listed = self.keys_on(medium);
 
-        let mut chain = ContentChain::root();
+        let mut chain = ContentChainHasher::root();
         let held = prompt
             .chunks_exact(block_size as usize)
             .take_while(|block| {

@@ -1,7 +1,7 @@
 //! One event of the tree, in any form.
 
 use indexer_ingest::decode::{
-    BlockRemoved, BlockStored, CacheSpecKind, DecodeLimits, EventProblem, ExtraKeys, FieldError,
+    BlockRemoved, BlockStored, CacheSpecKind, DecodeLimits, EventErrorKind, ExtraKeys, FieldError,
     InvalidTierEvent,
 };
 use proto_model::{EngineHash, ExtraKey, Medium, TokenId};
@@ -73,11 +73,11 @@ pub(super) fn event(
     value: &ValueRef<'_>,
     limits: &DecodeLimits,
     unknown: &mut u32,
-) -> Result<EngineEvent, EventProblem> {
+) -> Result<EngineEvent, EventErrorKind> {
     match value {
         ValueRef::Array(values) => from_array(values, limits, unknown),
         ValueRef::Map(pairs) => from_map(pairs, limits, unknown),
-        _ => Err(EventProblem::NotAnEvent { found: kind(value) }),
+        _ => Err(EventErrorKind::NotAnEvent { found: kind(value) }),
     }
 }
 
@@ -111,13 +111,13 @@ pub(super) fn tier(value: &ValueRef<'_>) -> Option<InvalidTierEvent> {
     (medium != Some(Medium::Gpu)).then_some(InvalidTierEvent { medium, is_store })
 }
 
-fn tag(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<&'static str, EventProblem> {
-    let text = text(value, "type", limits)?.ok_or(EventProblem::NoTag)?;
+fn tag(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<&'static str, EventErrorKind> {
+    let text = text(value, "type", limits)?.ok_or(EventErrorKind::NoTag)?;
     match text.as_str() {
         "BlockStored" | "stored" => Ok("stored"),
         "BlockRemoved" | "removed" => Ok("removed"),
         "AllBlocksCleared" | "cleared" => Ok("cleared"),
-        _ => Err(EventProblem::UnknownTag {
+        _ => Err(EventErrorKind::UnknownTag {
             tag: text.chars().take(64).collect(),
         }),
     }
@@ -127,7 +127,7 @@ fn from_map(
     pairs: &[(ValueRef<'_>, ValueRef<'_>)],
     limits: &DecodeLimits,
     unknown: &mut u32,
-) -> Result<EngineEvent, EventProblem> {
+) -> Result<EngineEvent, EventErrorKind> {
     let mut found = None;
     let mut said = Said {
         extra_keys: Some(Vec::new()),
@@ -144,16 +144,16 @@ fn from_map(
             _ => *unknown += 1,
         }
     }
-    said.into_event(found.ok_or(EventProblem::NoTag)?)
+    said.into_event(found.ok_or(EventErrorKind::NoTag)?)
 }
 
 fn from_array(
     values: &[ValueRef<'_>],
     limits: &DecodeLimits,
     unknown: &mut u32,
-) -> Result<EngineEvent, EventProblem> {
+) -> Result<EngineEvent, EventErrorKind> {
     let [head, values @ ..] = values else {
-        return Err(EventProblem::NoTag);
+        return Err(EventErrorKind::NoTag);
     };
     let tag = tag(head, limits)?;
     let names = match tag {
@@ -279,7 +279,7 @@ impl Said {
         Ok(true)
     }
 
-    fn into_event(mut self, tag: &str) -> Result<EngineEvent, EventProblem> {
+    fn into_event(mut self, tag: &str) -> Result<EngineEvent, EventErrorKind> {
         if tag == "cleared" {
             let medium = self.medium;
             return Ok(EngineEvent::AllBlocksCleared { medium });

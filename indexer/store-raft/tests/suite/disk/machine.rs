@@ -2,7 +2,7 @@
 
 use indexer_state::{State, StateLimits};
 use indexer_store_raft::disk::NodeDisk;
-use indexer_store_raft::types::{AppliedEntry, NodeId, RaftNode, SnapshotImage, TypeConfig};
+use indexer_store_raft::types::{EntryApplyResult, NodeId, RaftNode, SnapshotImage, TypeConfig};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
@@ -54,7 +54,7 @@ impl RaftStateMachine<TypeConfig> for CountingMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplyResult>, StorageError<NodeId>>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -66,7 +66,7 @@ impl RaftStateMachine<TypeConfig> for CountingMachine {
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
-            results.push(AppliedEntry::default());
+            results.push(EntryApplyResult::default());
         }
         Ok(results)
     }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use indexer_store::conformance::Setup;
+use indexer_store::conformance::RequiredStoreSetup;
 use indexer_store_raft::RaftSettings;
 use proto_model::Rules;
 
 use crate::raft::support::{Change, Cluster, wait_for};
 
 /// The cases expect the newest rules from their first batch on.
-async fn configured(nodes: u64, setup: Setup) -> Cluster {
+async fn configured(nodes: u64, setup: RequiredStoreSetup) -> Cluster {
     let cluster = Cluster::of(nodes, change(setup)).await;
     for node in &cluster.nodes {
         wait_for(|| async { (node.store.status().rules == Rules::NEWEST.0).then_some(()) }).await;
@@ -17,7 +17,7 @@ async fn configured(nodes: u64, setup: Setup) -> Cluster {
     cluster
 }
 
-fn change(setup: Setup) -> Change {
+fn change(setup: RequiredStoreSetup) -> Change {
     fn short_log(options: &mut RaftSettings) {
         // Snapshots are written all the time.
         options.tuning.log_bytes.0 = 1 << 16;
@@ -31,15 +31,15 @@ fn change(setup: Setup) -> Change {
         options.state.ring_bytes = 1 << 14;
     }
     match setup {
-        Setup::Plain => short_log,
-        Setup::ShortRing => short_ring,
+        RequiredStoreSetup::Plain => short_log,
+        RequiredStoreSetup::ShortRing => short_ring,
     }
 }
 
 mod one_node {
-    use super::{Cluster, Setup, configured};
+    use super::{Cluster, RequiredStoreSetup, configured};
 
-    async fn make(setup: Setup) -> Cluster {
+    async fn make(setup: RequiredStoreSetup) -> Cluster {
         configured(1, setup).await
     }
 
@@ -47,9 +47,9 @@ mod one_node {
 }
 
 mod three_nodes {
-    use super::{Cluster, Setup, configured};
+    use super::{Cluster, RequiredStoreSetup, configured};
 
-    async fn make(setup: Setup) -> Cluster {
+    async fn make(setup: RequiredStoreSetup) -> Cluster {
         configured(3, setup).await
     }
 

@@ -10,7 +10,7 @@ use proto_model::{Batch, HistoryId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
-use super::ClientState;
+use super::SharedStoreClient;
 use super::diagnosis::{SLOW, unavailable};
 use super::request::BatchRequest;
 use crate::seam::{AppendError, Appended};
@@ -29,9 +29,12 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
 /// Sends the batch until it is accepted, refused permanently, or the deadline has passed.
-pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Appended, AppendError> {
+pub(super) async fn append(
+    client: &SharedStoreClient,
+    batch: &Batch,
+) -> Result<Appended, AppendError> {
     let begun = Instant::now();
-    let attempts = AppendAttempts {
+    let attempts = AppendRetryLoop {
         client,
         request: BatchRequest::of(batch),
         commands: batch.commands.len(),
@@ -56,8 +59,8 @@ pub(super) async fn append(client: &ClientState, batch: &Batch) -> Result<Append
     result
 }
 
-struct AppendAttempts<'a> {
-    client: &'a ClientState,
+struct AppendRetryLoop<'a> {
+    client: &'a SharedStoreClient,
     request: BatchRequest,
     commands: usize,
     begun: Instant,
@@ -82,7 +85,7 @@ enum AppendRetryAction {
     GiveUp(AppendError),
 }
 
-impl AppendAttempts<'_> {
+impl AppendRetryLoop<'_> {
     async fn run(mut self) -> Result<Appended, AppendError> {
         let nodes = &self.client.nodes;
         let presumed_leader = self.target.clone();

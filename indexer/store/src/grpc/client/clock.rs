@@ -19,7 +19,7 @@ const UNRELIABLE_AFTER_MS: u64 = 5 * 60_000;
 /// clock skew plus the transit time. The message with the smallest offset is assumed to have taken no
 /// time, so ages leave out the link's latency.
 #[derive(Debug)]
-pub(super) struct NodeClock {
+pub(super) struct NodeClockEstimator {
     offset: i64,
     /// Up to when `offset` allows for drift.
     drifted_ms: u64,
@@ -27,7 +27,7 @@ pub(super) struct NodeClock {
     fast_ms: u64,
 }
 
-impl NodeClock {
+impl NodeClockEstimator {
     pub(super) fn new(first: &v1::WatchResponse, now_ms: u64) -> Self {
         let mut clock = Self {
             offset: i64::MAX,
@@ -100,7 +100,7 @@ mod tests {
 
     /// The ages of items, from the seconds at which each was current, was sent, and arrived.
     fn ages<const N: usize>(items: [(u64, Option<u64>, u64); N]) -> [u64; N] {
-        let mut clock = NodeClock::new(&v1::WatchResponse::default(), LOCAL_MS);
+        let mut clock = NodeClockEstimator::new(&v1::WatchResponse::default(), LOCAL_MS);
         items.map(|(current, sent, arrived)| {
             let at_ms = NODE_MS + current * 1000;
             let message = v1::WatchResponse {
@@ -149,7 +149,7 @@ mod tests {
         };
 
         for (transit_ms, is_unreliable) in [(500, false), (9_000, true)] {
-            let mut clock = NodeClock::new(&sent_at(NODE_MS), LOCAL_MS);
+            let mut clock = NodeClockEstimator::new(&sent_at(NODE_MS), LOCAL_MS);
             let now_ms = LOCAL_MS + 400_000 + transit_ms;
 
             clock.observe(&sent_at(NODE_MS + 400_000), now_ms);
@@ -164,6 +164,6 @@ mod tests {
             item: None,
             sent_at_ms: 5,
         };
-        assert_eq!(NodeClock::new(&first, LOCAL_MS).local_ms(0), 0);
+        assert_eq!(NodeClockEstimator::new(&first, LOCAL_MS).local_ms(0), 0);
     }
 }

@@ -7,8 +7,8 @@ use proto_model::Rules;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Streaming};
 
-use super::ClientState;
-use super::clock::NodeClock;
+use super::SharedStoreClient;
+use super::clock::NodeClockEstimator;
 use super::diagnosis::{SLOW, failure, unavailable};
 use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError};
@@ -17,9 +17,9 @@ use crate::seam::{Position, WatchError};
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// A watch at one node that has sent its first item.
-pub(super) struct NodeWatch {
+pub(super) struct OpenWatchStream {
     pub(super) address: String,
-    pub(super) clock: NodeClock,
+    pub(super) clock: NodeClockEstimator,
     pub(super) first: Option<v1::WatchResponse>,
     pub(super) stream: Streaming<v1::WatchResponse>,
 }
@@ -30,9 +30,9 @@ pub(super) struct NodeWatch {
 /// snapshot: the latter may have lost its data. Its snapshot is taken only if no
 /// reachable node continues.
 pub(super) async fn open(
-    client: &ClientState,
+    client: &SharedStoreClient,
     after: Option<Position>,
-) -> Result<NodeWatch, WatchError> {
+) -> Result<OpenWatchStream, WatchError> {
     let begun = Instant::now();
     let until = begun + client.settings.watch_patience;
     let mut passes = 0;
@@ -78,13 +78,13 @@ pub(super) async fn open(
     }
 }
 
-fn opened(client: &ClientState, watch: NodeWatch) -> NodeWatch {
+fn opened(client: &SharedStoreClient, watch: OpenWatchStream) -> OpenWatchStream {
     client.metrics.watch_opened("ok");
     client.nodes.served(&watch.address);
     watch
 }
 
-fn begins_with_snapshot(watch: &NodeWatch) -> bool {
+fn begins_with_snapshot(watch: &OpenWatchStream) -> bool {
     let item = watch.first.as_ref().and_then(|first| first.item.as_ref());
     matches!(item, Some(Item::SnapshotBegin(_)))
 }
@@ -92,10 +92,10 @@ fn begins_with_snapshot(watch: &NodeWatch) -> bool {
 /// Every watch has its own connection, because a slow reader fills the connection's
 /// flow-control window.
 async fn open_at(
-    client: &ClientState,
+    client: &SharedStoreClient,
     address: &str,
     after: Option<Position>,
-) -> Result<NodeWatch, StoreFailure> {
+) -> Result<OpenWatchStream, StoreFailure> {
     let settings = &client.settings;
     let tls = settings.tls.is_some();
     let channel = settings
@@ -125,9 +125,9 @@ async fn open_at(
         .map_err(|status| failure(&status, tls))?;
 
     let first = first.ok_or_else(|| unavailable("ended the watch unexpectedly"))?;
-    Ok(NodeWatch {
+    Ok(OpenWatchStream {
         address: address.to_owned(),
-        clock: NodeClock::new(&first, steady_ms()),
+        clock: NodeClockEstimator::new(&first, steady_ms()),
         first: Some(first),
         stream,
     })

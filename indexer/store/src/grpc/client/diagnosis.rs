@@ -29,12 +29,12 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
 };
 
 #[derive(Debug, Default)]
-pub(super) struct ConnectionWarnings {
+pub(super) struct ConnectionWarningReporter {
     last: Mutex<Option<Instant>>,
     leader_finding: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
-impl ConnectionWarnings {
+impl ConnectionWarningReporter {
     pub(super) fn warn(&self, node: &str, failure: &impl Display) {
         let now = Instant::now();
         let mut last = self.last.lock();
@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn client_warnings_are_rate_limited() {
-        let warnings = ConnectionWarnings::default();
+        let warnings = ConnectionWarningReporter::default();
         let last = || *warnings.last.lock();
 
         warnings.warn("a:1", &"gone");

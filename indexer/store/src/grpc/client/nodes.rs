@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::grpc::ExpectedStore;
+use crate::grpc::ClusterIdInterceptor;
 
 /// A node that failed is tried after all others for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);
@@ -14,13 +14,13 @@ const AVOIDED_FOR: Duration = Duration::from_secs(5);
 /// The configured nodes, followed by the learnt ones. Every client begins at a random configured
 /// one, so that clients spread over all of them.
 #[derive(Debug)]
-pub(super) struct Nodes {
+pub(super) struct KnownStoreNodes {
     configured: Vec<String>,
     learnt: Mutex<Vec<String>>,
     health: Mutex<NodeCallHistory>,
     /// Where appends go first.
     leader: Mutex<String>,
-    store: Mutex<ExpectedStore>,
+    store: Mutex<ClusterIdInterceptor>,
 }
 
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ struct NodeCallHistory {
     failed: HashMap<String, Instant>,
 }
 
-impl Nodes {
+impl KnownStoreNodes {
     /// `addresses` must not be empty.
     pub(super) fn new(mut addresses: Vec<String>) -> Self {
         let mut seen = HashSet::new();
@@ -47,7 +47,7 @@ impl Nodes {
     }
 
     /// Replaces the store and its learnt addresses.
-    pub(super) fn learn(&self, store: ExpectedStore, mut members: Vec<String>) {
+    pub(super) fn learn(&self, store: ClusterIdInterceptor, mut members: Vec<String>) {
         members.retain(|address| !self.configured.contains(address));
         *self.learnt.lock() = members;
         *self.store.lock() = store;
@@ -59,7 +59,7 @@ impl Nodes {
         }
     }
 
-    pub(super) fn expected_store(&self) -> ExpectedStore {
+    pub(super) fn expected_store(&self) -> ClusterIdInterceptor {
         self.store.lock().clone()
     }
 
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn node_order_puts_last_good_first_and_failed_last() {
         let all = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
-        let nodes = Nodes::new(all);
+        let nodes = KnownStoreNodes::new(all);
         nodes.served("b:1");
         assert_eq!(nodes.in_order()[0], "b:1");
         nodes.failed("b:1");
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn node_rotation_visits_all_nodes_from_an_unknown_address() {
-        let nodes = Nodes::new(["a:1", "b:1", "c:1"].map(str::to_owned).to_vec());
+        let nodes = KnownStoreNodes::new(["a:1", "b:1", "c:1"].map(str::to_owned).to_vec());
         let mut at = nodes.after("hinted:1");
         let mut met = Vec::new();
         for _ in 0..nodes.len() {
@@ -172,20 +172,20 @@ mod tests {
 
     #[test]
     fn learnt_members_follow_the_configured_ones_until_they_leave() {
-        let nodes = Nodes::new(vec!["a:1".to_owned()]);
+        let nodes = KnownStoreNodes::new(vec!["a:1".to_owned()]);
         nodes.learn(
-            ExpectedStore::default(),
+            ClusterIdInterceptor::default(),
             ["b:1", "a:1"].map(str::to_owned).to_vec(),
         );
         assert_eq!(nodes.in_order(), ["a:1", "b:1"]);
-        nodes.learn(ExpectedStore::default(), vec!["c:1".to_owned()]);
+        nodes.learn(ClusterIdInterceptor::default(), vec!["c:1".to_owned()]);
         assert_eq!(nodes.in_order(), ["a:1", "c:1"]);
         assert_eq!(nodes.after("a:1"), "c:1");
     }
 
     #[test]
     fn an_address_that_is_listed_twice_is_one_node() {
-        let nodes = Nodes::new(["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec());
+        let nodes = KnownStoreNodes::new(["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec());
         assert_eq!(nodes.len(), 3);
         let next = ["a:1", "b:1", "c:1"].map(|address| nodes.after(address));
         assert_eq!(next, ["b:1", "c:1", "a:1"]);

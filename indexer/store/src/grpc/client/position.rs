@@ -7,12 +7,12 @@ use proto_api::v1::watch_response::Item;
 use proto_api::{InvalidResponse, v1};
 use proto_model::{Delta, Fingerprint, Revision};
 
-use super::fault::NodeFault;
+use super::fault::WatchNodeError;
 use crate::seam::{Position, WatchItem};
 
 /// Validates what nodes send. Rejects anything that precedes the reader's position, was already
 /// delivered, or follows a gap.
-pub(super) struct ResumePosition {
+pub(super) struct WatchSequenceValidator {
     /// The revision that the reader resumed from, then the last one delivered.
     at: Option<Revision>,
     fingerprint: Option<Fingerprint>,
@@ -32,7 +32,7 @@ pub(super) enum MessageAction {
     NeedsSnapshot(Revision),
 }
 
-impl ResumePosition {
+impl WatchSequenceValidator {
     pub(super) fn new(after: Option<Position>, revision_bytes_max: usize) -> Self {
         Self {
             at: after.map(|position| position.revision),
@@ -60,13 +60,17 @@ impl ResumePosition {
         self.partial = PartialRevision::default();
     }
 
-    pub(super) fn take(&mut self, item: Item, bytes: usize) -> Result<MessageAction, NodeFault> {
+    pub(super) fn take(
+        &mut self,
+        item: Item,
+        bytes: usize,
+    ) -> Result<MessageAction, WatchNodeError> {
         let action = match item {
             Item::SnapshotBegin(_) => self.snapshot_begin()?,
             Item::Snapshot(piece) if self.within_snapshot => {
                 MessageAction::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
             }
-            Item::Snapshot(_) => return Err(NodeFault::Unexpected("a snapshot piece")),
+            Item::Snapshot(_) => return Err(WatchNodeError::Unexpected("a snapshot piece")),
             Item::SnapshotEnd(end) => self.snapshot_end(end)?,
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
@@ -81,9 +85,9 @@ impl ResumePosition {
         Ok(action)
     }
 
-    fn snapshot_begin(&mut self) -> Result<MessageAction, NodeFault> {
+    fn snapshot_begin(&mut self) -> Result<MessageAction, WatchNodeError> {
         if self.within_snapshot || self.partial.is_open() {
-            return Err(NodeFault::Unexpected("the beginning of a snapshot"));
+            return Err(WatchNodeError::Unexpected("the beginning of a snapshot"));
         }
         match self.at {
             Some(revision) if self.begun => Ok(MessageAction::NeedsSnapshot(revision)),
@@ -94,11 +98,11 @@ impl ResumePosition {
         }
     }
 
-    fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, NodeFault> {
+    fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, WatchNodeError> {
         let revision = Revision(end.revision);
         let fingerprint = end.fingerprint.map(Into::into);
         if !self.within_snapshot {
-            return Err(NodeFault::Unexpected("the end of a snapshot"));
+            return Err(WatchNodeError::Unexpected("the end of a snapshot"));
         }
 
         // The node is behind, or has another history. `within_snapshot` stays set, so
@@ -106,7 +110,7 @@ impl ResumePosition {
         if let Some(reached) = self.at
             && revision < reached
         {
-            return Err(NodeFault::OlderSnapshot {
+            return Err(WatchNodeError::OlderSnapshot {
                 offered: revision,
                 at: reached,
             });
@@ -122,17 +126,21 @@ impl ResumePosition {
     }
 
     /// The revision that changes and heartbeats continue from. `what` names the item for the fault.
-    fn reached(&self, what: &'static str) -> Result<Revision, NodeFault> {
+    fn reached(&self, what: &'static str) -> Result<Revision, WatchNodeError> {
         match self.at {
             Some(revision) if !self.within_snapshot => Ok(revision),
-            _ => Err(NodeFault::Unexpected(what)),
+            _ => Err(WatchNodeError::Unexpected(what)),
         }
     }
 
-    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
+    fn changes(
+        &mut self,
+        changes: v1::Changes,
+        bytes: usize,
+    ) -> Result<MessageAction, WatchNodeError> {
         let reached = self.reached("a change")?;
         if changes.revision <= reached.0 {
-            return Err(NodeFault::WrongRevision {
+            return Err(WatchNodeError::WrongRevision {
                 found: changes.revision,
                 at: reached.0,
             });
@@ -149,12 +157,12 @@ impl ResumePosition {
         })
     }
 
-    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, NodeFault> {
+    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, WatchNodeError> {
         let reached = self.reached("a heartbeat")?;
 
         // With a lower revision the node is behind. With a higher one a change was lost.
         if heartbeat.revision != reached.0 || self.partial.is_open() {
-            return Err(NodeFault::WrongRevision {
+            return Err(WatchNodeError::WrongRevision {
                 found: heartbeat.revision,
                 at: reached.0,
             });
@@ -187,7 +195,7 @@ impl PartialRevision {
         changes: v1::Changes,
         bytes: usize,
         bytes_max: usize,
-    ) -> Result<Option<WatchItem>, NodeFault> {
+    ) -> Result<Option<WatchItem>, WatchNodeError> {
         let revision = changes.revision;
         let applied_at_ms = changes.applied_at_ms;
         let fingerprint = changes.fingerprint.map(Into::into);
@@ -202,11 +210,11 @@ impl PartialRevision {
         }
 
         if self.is_open() && self.revision != revision {
-            return Err(NodeFault::Unexpected("a part of another revision"));
+            return Err(WatchNodeError::Unexpected("a part of another revision"));
         }
         self.bytes = self.bytes.saturating_add(bytes.max(1));
         if self.bytes > bytes_max {
-            return Err(NodeFault::RevisionTooLarge { limit: bytes_max });
+            return Err(WatchNodeError::RevisionTooLarge { limit: bytes_max });
         }
 
         self.revision = revision;
@@ -272,13 +280,13 @@ mod tests {
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 10, 100).expect("in order");
         let error = parts.add(part(8, false), 10, 100).expect_err("between");
-        assert!(matches!(error, NodeFault::Unexpected(_)), "{error}");
+        assert!(matches!(error, WatchNodeError::Unexpected(_)), "{error}");
 
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 60, 100).expect("in bounds");
         let error = parts.add(part(7, true), 60, 100).expect_err("too much");
         assert!(
-            matches!(error, NodeFault::RevisionTooLarge { .. }),
+            matches!(error, WatchNodeError::RevisionTooLarge { .. }),
             "{error}"
         );
     }

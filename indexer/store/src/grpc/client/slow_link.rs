@@ -16,12 +16,12 @@ const BYTES_PER_SECOND_MIN: usize = 32_000;
 const LARGE_BYTES: usize = 2 * BYTES_PER_SECOND_MIN;
 
 #[derive(Debug, Default)]
-pub(super) struct SlowLink {
+pub(super) struct SlowLinkChannels {
     node: Mutex<Option<String>>,
     pub(super) channels: ChannelPool<ReconnectingChannel>,
 }
 
-impl SlowLink {
+impl SlowLinkChannels {
     /// The extra time for a batch. `None` if it is sent as usual.
     pub(super) fn transfer_time(&self, node: &str, bytes: usize) -> Option<Duration> {
         let is_slow = bytes >= LARGE_BYTES && self.node.lock().as_deref() == Some(node);

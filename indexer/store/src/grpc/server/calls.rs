@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::watch::WatchMessages;
+use super::watch::WatchResponseStream;
 use super::{AppendPermit, StoreServiceSettings, draining};
-use crate::grpc::compat::OlderIngestors;
+use crate::grpc::compat::OlderIngestorLeaseKeeper;
 use crate::grpc::metrics::ServerMetrics;
 use crate::grpc::{RENEWS_LEASES, requested_watch};
 use crate::seam::{Appended, IndexWatch, IndexWriter};
@@ -31,7 +31,7 @@ pub(super) struct StoreRpcHandlers {
     pub(super) watches: Arc<Semaphore>,
     pub(super) drain: CancellationToken,
     pub(super) metrics: ServerMetrics,
-    pub(super) older_ingestors: Arc<OlderIngestors>,
+    pub(super) older_ingestors: Arc<OlderIngestorLeaseKeeper>,
 }
 
 impl StoreRpcHandlers {
@@ -55,7 +55,7 @@ impl StoreRpcHandlers {
         &self,
         batch: Batch,
         permit: Option<AppendPermit>,
-        older: Option<Arc<OlderIngestors>>,
+        older: Option<Arc<OlderIngestorLeaseKeeper>>,
     ) -> Result<Appended, StoreFailure> {
         let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit, older));
         let limit = self.settings.append_deadline;
@@ -76,7 +76,7 @@ async fn append(
     writer: Arc<dyn IndexWriter>,
     batch: Batch,
     permit: Option<AppendPermit>,
-    older: Option<Arc<OlderIngestors>>,
+    older: Option<Arc<OlderIngestorLeaseKeeper>>,
 ) -> Result<Appended, StoreFailure> {
     let appended = writer.append(&batch).await;
     if let Some(older) = older.filter(|_| appended.is_ok()) {
@@ -138,7 +138,7 @@ impl Store for StoreRpcHandlers {
         };
 
         let items = requested_watch(&*self.watch, request.get_ref());
-        Ok(Response::new(Box::pin(WatchMessages::new(
+        Ok(Response::new(Box::pin(WatchResponseStream::new(
             items,
             permit,
             &self.settings,

@@ -30,7 +30,7 @@ const MESSAGE_BYTES: usize = 256 << 10;
 /// small enough to pass a narrow link quickly.
 const FIRST_MESSAGE_BYTES: usize = 4 << 10;
 
-pub(super) struct WatchMessages {
+pub(super) struct WatchResponseStream {
     source: Arc<Mutex<WatchSource>>,
     messages: MessageBuilder,
     /// How the watch ended, sent after the messages that are still due.
@@ -51,7 +51,7 @@ struct WatchSource {
     at: Revision,
 }
 
-impl WatchMessages {
+impl WatchResponseStream {
     pub(super) fn new(
         items: WatchStream,
         permit: OwnedSemaphorePermit,
@@ -108,7 +108,7 @@ impl WatchMessages {
     }
 }
 
-impl Stream for WatchMessages {
+impl Stream for WatchResponseStream {
     type Item = Result<v1::WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -139,7 +139,7 @@ impl Stream for WatchMessages {
     }
 }
 
-impl Drop for WatchMessages {
+impl Drop for WatchResponseStream {
     fn drop(&mut self) {
         self.metrics.watches.dec();
     }

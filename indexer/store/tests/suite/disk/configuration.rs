@@ -98,7 +98,7 @@ async fn kept_formats_2_and_3_stay_unchanged_and_refuse_drains() {
 async fn kept_format_4_accepts_drains_and_leases_but_no_ancestry() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(4), directory.path());
-    let mut outage = Outage::default();
+    let mut outage = OutageRecoveryBatches::default();
     let is_sweep = |command: &Command| matches!(command, Command::Sweep(_));
     outage.gap.commands.retain(|command| !is_sweep(command));
 
@@ -122,7 +122,7 @@ async fn kept_format_4_accepts_drains_and_leases_but_no_ancestry() {
 async fn kept_format_5_accepts_ancestry_but_no_sweep() {
     let directory = tempfile::tempdir().expect("a directory");
     copy(&golden(5), directory.path());
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
 
     let store = open_set(directory.path(), |state| state.keep_format = true);
     store.append(&outage.answers[0]).await.expect("appended");
@@ -136,7 +136,7 @@ async fn kept_format_5_accepts_ancestry_but_no_sweep() {
 #[tokio::test]
 async fn revalidation_survives_restart_and_is_counted() {
     let directory = tempfile::tempdir().expect("a directory");
-    let outage = Outage::default();
+    let outage = OutageRecoveryBatches::default();
     let store = open_with(directory.path(), 1).expect("opens");
     store.append(&outage.gap).await.expect("appended");
     store.close().await;

@@ -118,12 +118,12 @@ async fn write_newest_format() {
         store.append(&renewal).await.expect("appended");
     }
 
-    let Outage {
+    let OutageRecoveryBatches {
         gap,
         answers: [first_answer, second_answer],
         turnover,
         ..
-    } = Outage::default();
+    } = OutageRecoveryBatches::default();
     for batch in [gap, first_answer] {
         store.append(&batch).await.expect("appended");
     }

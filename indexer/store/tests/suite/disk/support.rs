@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
-pub(crate) use indexer_store::conformance::{Outage, drains, lease};
+pub(crate) use indexer_store::conformance::{OutageRecoveryBatches, drains, lease};
 use indexer_store::{
     EmbeddedSettings, EmbeddedStore, IndexWatch, JournalSettings, OpenError, StateSettings,
     WatchItem,

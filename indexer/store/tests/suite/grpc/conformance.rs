@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use indexer_store::conformance::Setup;
+use indexer_store::conformance::RequiredStoreSetup;
 use indexer_store::grpc::{RemoteSettings, RemoteStore};
 use indexer_store::{
     AppendError, Appended, EmbeddedSettings, EmbeddedStore, IndexWatch, IndexWriter, StateSettings,
@@ -34,10 +34,10 @@ impl IndexWatch for OverLoopback {
     }
 }
 
-fn store(setup: Setup) -> Arc<EmbeddedStore> {
+fn store(setup: RequiredStoreSetup) -> Arc<EmbeddedStore> {
     let state = match setup {
-        Setup::Plain => quick(),
-        Setup::ShortRing => StateSettings {
+        RequiredStoreSetup::Plain => quick(),
+        RequiredStoreSetup::ShortRing => StateSettings {
             ring_bytes: 1 << 14,
             ..quick()
         },
@@ -57,7 +57,7 @@ fn client(nodes: &[Node]) -> RemoteStore {
 mod one_node {
     use super::*;
 
-    async fn make(setup: Setup) -> OverLoopback {
+    async fn make(setup: RequiredStoreSetup) -> OverLoopback {
         let nodes = vec![Node::of(&store(setup)).await];
         OverLoopback {
             client: client(&nodes),
@@ -72,7 +72,7 @@ mod one_node {
 mod leader_and_follower {
     use super::*;
 
-    async fn make(setup: Setup) -> OverLoopback {
+    async fn make(setup: RequiredStoreSetup) -> OverLoopback {
         let store = store(setup);
         let leader = Node::of(&store).await;
         let (follower, _) = Follower::of(Some(leader.address()));

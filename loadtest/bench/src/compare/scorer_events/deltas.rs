@@ -30,16 +30,16 @@ pub(in crate::compare) struct PromptShape {
     decoded_blocks: usize,
 }
 
-pub(super) struct DeltaSource {
+pub(super) struct DeltaGenerator {
     shape: PromptShape,
     prompts_held: usize,
-    engines: Vec<EngineCache>,
+    engines: Vec<EnginePublishProgress>,
     messages: usize,
     block_events: u64,
     random: SmallRng,
 }
 
-struct EngineCache {
+struct EnginePublishProgress {
     publisher: Publisher,
     messages: u64,
     /// The number of the prompt that is being stored, and its blocks so far.
@@ -47,7 +47,7 @@ struct EngineCache {
     stored: usize,
 }
 
-impl DeltaSource {
+impl DeltaGenerator {
     pub(super) fn new(memberships: usize, shape: PromptShape) -> Result<Self> {
         ensure!(
             shape.decoded_blocks < shape.request_blocks,
@@ -59,7 +59,7 @@ impl DeltaSource {
         let mut engines = Vec::new();
         for number in 0..memberships.div_ceil(ENGINE_BLOCKS) {
             let address = format!("10.0.{}.{}:8000", number / 256, number % 256);
-            engines.push(EngineCache {
+            engines.push(EnginePublishProgress {
                 publisher: Publisher {
                     endpoint: address.parse()?,
                     rank: Rank(0),
@@ -170,7 +170,7 @@ impl DeltaSource {
     }
 }
 
-impl EngineCache {
+impl EnginePublishProgress {
     fn end_message(&mut self, timestamp: Timestamp) -> Delta {
         self.messages += 1;
         Delta::Status(PublisherStatus {

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use simulator::engine::{Calibration, EngineConfig};
+use simulator::engine::{EngineConfig, StepCostModel};
 
 use super::cache::{Allocation, Cache};
 use super::transfers::HostMemoryTier;
@@ -64,7 +64,7 @@ struct Sequence<'a> {
 }
 
 pub(crate) struct Engine<'a> {
-    calibration: Calibration,
+    calibration: StepCostModel,
     block_tokens: u32,
     step_tokens: u32,
     sequences_max: usize,
@@ -457,7 +457,7 @@ impl Sequence<'_> {
     }
 
     /// Its part of the current step.
-    fn seconds(&self, calibration: &Calibration) -> f64 {
+    fn seconds(&self, calibration: &StepCostModel) -> f64 {
         match self.decodes() {
             true => calibration.decode + calibration.decode_context * f64::from(self.computed),
             false => prefill_seconds(calibration, self.computed, self.computed + self.scheduled),
@@ -466,7 +466,7 @@ impl Sequence<'_> {
 }
 
 /// The time to compute a prompt from token `from` to token `to`.
-pub(crate) fn prefill_seconds(calibration: &Calibration, from: u32, to: u32) -> f64 {
+pub(crate) fn prefill_seconds(calibration: &StepCostModel, from: u32, to: u32) -> f64 {
     let (from, to) = (f64::from(from), f64::from(to));
     (to - from) * (calibration.prefill + calibration.prefill_attention * (from + to) / 2.0)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Formatter};
 
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 use simulator::engine::EngineConfig;
 
 /// An engine's gauges, and its counters since its start.
@@ -35,18 +35,19 @@ pub(crate) struct Metrics {
 /// Reads one engine's metrics as the monitor does. Those of an idle engine are not parsed again.
 #[derive(Clone, Default)]
 pub(crate) struct MetricsReader {
-    last: Option<(Metrics, EngineLoad)>,
+    last: Option<(Metrics, EngineMetricsSample)>,
 }
 
 impl MetricsReader {
-    pub(crate) fn read(&mut self, metrics: &Metrics) -> EngineLoad {
+    pub(crate) fn read(&mut self, metrics: &Metrics) -> EngineMetricsSample {
         if let Some((parsed, sample)) = &self.last
             && parsed == metrics
         {
             return sample.clone();
         }
 
-        let sample = EngineLoad::parse(&metrics.to_string()).expect("the text has vLLM's names");
+        let sample =
+            EngineMetricsSample::parse(&metrics.to_string()).expect("the text has vLLM's names");
         self.last = Some((*metrics, sample.clone()));
         sample
     }

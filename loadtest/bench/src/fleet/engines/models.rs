@@ -10,10 +10,10 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use simulator::engine::{Calibration, EngineConfig};
+use simulator::engine::{EngineConfig, StepCostModel};
 
 /// Qwen3-32B on two H100, in seconds.
-const BASE_SPEED: Calibration = Calibration {
+const BASE_SPEED: StepCostModel = StepCostModel {
     // vLLM's queue does not count requests that are still being tokenised.
     request: 0.0,
     request_per_token: 0.0,
@@ -57,7 +57,7 @@ impl EngineModel {
     }
 
     pub(crate) fn config(self) -> EngineConfig {
-        let moe = Calibration {
+        let moe = StepCostModel {
             step: 6e-3,
             prefill: 15e-6,
             prefill_attention: 1.6e-9,
@@ -72,7 +72,7 @@ impl EngineModel {
             Self::Small => (BASE_SPEED, 140_000),
             Self::Large => (BASE_SPEED, 2_000_000),
             Self::Moe => (moe, 750_000),
-            Self::Sim => (slowed(Calibration::PUBLISHED, 0.2), BASE_KV_TOKENS),
+            Self::Sim => (slowed(StepCostModel::PUBLISHED, 0.2), BASE_KV_TOKENS),
         };
         EngineConfig {
             calibration,
@@ -84,8 +84,8 @@ impl EngineModel {
 }
 
 /// An engine that takes `times` as long for everything.
-pub(crate) fn slowed(speed: Calibration, times: f64) -> Calibration {
-    Calibration {
+pub(crate) fn slowed(speed: StepCostModel, times: f64) -> StepCostModel {
+    StepCostModel {
         request: speed.request * times,
         request_per_token: speed.request_per_token * times,
         step: speed.step * times,
@@ -96,8 +96,8 @@ pub(crate) fn slowed(speed: Calibration, times: f64) -> Calibration {
 }
 
 /// An engine that takes `times` as long for prompts.
-pub(crate) fn with_prefill(speed: Calibration, times: f64) -> Calibration {
-    Calibration {
+pub(crate) fn with_prefill(speed: StepCostModel, times: f64) -> StepCostModel {
+    StepCostModel {
         prefill: speed.prefill * times,
         prefill_attention: speed.prefill_attention * times,
         ..speed

@@ -12,7 +12,7 @@ use router_monitor::{EngineId, Engines};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::Topology;
+use super::RouterDeploymentSetup;
 
 pub(crate) const MODEL: &str = "Qwen3-32B";
 
@@ -32,7 +32,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(topology: &Topology, cluster: usize) -> Self {
+    pub(super) fn new(topology: &RouterDeploymentSetup, cluster: usize) -> Self {
         let numbers = (cluster * topology.engines..).take(topology.engines);
         let endpoints: BTreeMap<_, _> = numbers
             .map(|engine| (engine, engine_endpoint(engine, FIRST_PORT)))

@@ -52,11 +52,11 @@ pub(crate) struct Destination {
 pub(super) struct DecidedRequest {
     pub(super) number: usize,
     pub(super) decision: Decision,
-    pub(super) in_flight: Option<InFlight>,
+    pub(super) in_flight: Option<InFlightRequestObservers>,
 }
 
 /// A request at an engine. Dropping it abandons the request.
-pub(super) struct InFlight {
+pub(super) struct InFlightRequestObservers {
     /// One for each picker that the request has passed.
     observers: Vec<Box<dyn ResponseObserver>>,
     is_streamed: bool,
@@ -104,7 +104,7 @@ pub(super) async fn decide(
     prompt: SimulatedRequest,
 ) -> DecidedRequest {
     let number = prompt.number;
-    let mut in_flight = InFlight::new(&prompt);
+    let mut in_flight = InFlightRequestObservers::new(&prompt);
     let mut headers = Vec::from_iter(prompt.session_id.map(|id| ("x-session-id", id.to_string())));
     let (path, body) = path_and_body(prompt);
 
@@ -186,7 +186,11 @@ fn route_request(
 }
 
 /// A picker that has passed the request on sees the peer's status.
-fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> DecidedRequest {
+fn refusal(
+    number: usize,
+    refused: &Refused,
+    in_flight: InFlightRequestObservers,
+) -> DecidedRequest {
     let response = RefusalResponse::from(refused);
     for mut observer in in_flight.observers {
         observer.on(RequestEvent::Responded(response.status));
@@ -207,7 +211,7 @@ fn refusal(number: usize, refused: &Refused, in_flight: InFlight) -> DecidedRequ
     }
 }
 
-impl InFlight {
+impl InFlightRequestObservers {
     fn new(prompt: &SimulatedRequest) -> Self {
         Self {
             observers: Vec::new(),

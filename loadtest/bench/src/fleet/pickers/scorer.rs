@@ -62,10 +62,10 @@ pub(super) struct SimulatedScorer {
     pub(super) is_shared: bool,
     pub(super) names_best_holders: bool,
     pub(super) hub: Option<Arc<LiveViewHub>>,
-    pub(super) calls: mpsc::Sender<Call>,
+    pub(super) calls: mpsc::Sender<QueuedScorerCall>,
 }
 
-pub(super) enum Call {
+pub(super) enum QueuedScorerCall {
     Score {
         query: Query,
         /// `None` asks about all engines.
@@ -106,7 +106,7 @@ impl ScorerApi for SimulatedScorer {
         });
 
         let (response, answered) = oneshot::channel();
-        let call = Call::Score {
+        let call = QueuedScorerCall::Score {
             query,
             best_holders,
             response,
@@ -129,7 +129,7 @@ impl ScorerApi for SimulatedScorer {
 
     async fn record(&self, route: v1::RecordRouteRequest, _: Duration) -> Result<(), Failure> {
         self.calls
-            .send(Call::Record(route))
+            .send(QueuedScorerCall::Record(route))
             .await
             .map_err(|_| ended())
     }
@@ -159,7 +159,7 @@ fn ended() -> Failure {
     Failure::new(FailureKind::Unavailable, "the simulation has ended")
 }
 
-impl Call {
+impl QueuedScorerCall {
     /// `pools` are by cluster.
     pub(super) fn serve(self, now: Duration, pools: &[Pool], index: &mut dyn Index) {
         match self {

@@ -8,7 +8,7 @@ use simulator::engine::EngineConfig;
 
 use super::SCRAPE_SECONDS;
 use super::conditions::FleetConditions;
-use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, Topology};
+use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, RouterDeploymentSetup};
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
@@ -134,9 +134,9 @@ impl ReplaySetup {
         }
     }
 
-    pub(crate) fn topology(&self) -> Topology {
+    pub(crate) fn topology(&self) -> RouterDeploymentSetup {
         let pickers = &self.pickers;
-        let mut topology = Topology::new(self.engines, pickers.count, self.seed);
+        let mut topology = RouterDeploymentSetup::new(self.engines, pickers.count, self.seed);
         topology.news = pickers.news;
         topology.all_candidates = pickers.all_candidates;
         topology.has_events = !pickers.no_events;

@@ -6,12 +6,12 @@ use anyhow::Result;
 use clap::ValueEnum as _;
 use rayon::prelude::*;
 
-use super::figures::{self, Figures, LatencyMetric};
+use super::figures::{self, LatencyMetric, ReplayStatistics};
 use crate::Report;
 use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::{ClientOptions, PickerOptions, ReplaySetup};
-use crate::fleet::routers::rivals::{Rival, RivalRouter};
-use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::routers::rivals::{RivalRouter, RivalRoutingPolicy};
+use crate::fleet::routers::shipped::KvatlasRouterAdapter;
 use crate::fleet::traffic::trace::Trace;
 
 /// Rivals are tuned on these seeds, and everything is measured on others.
@@ -116,12 +116,12 @@ impl KvatlasVariant {
 /// The figures of all policies on one trace and fleet.
 #[derive(Debug, Clone)]
 pub(crate) struct Comparison {
-    pub(crate) ours: Figures,
+    pub(crate) ours: ReplayStatistics,
     /// Says whether `ours` had KV events.
     pub(crate) setting: &'static str,
     /// KVAtlas with one setting changed, by the name of the change.
-    pub(crate) variants: Vec<(&'static str, Figures)>,
-    pub(crate) rivals: Vec<(Rival, Figures)>,
+    pub(crate) variants: Vec<(&'static str, ReplayStatistics)>,
+    pub(crate) rivals: Vec<(RivalRoutingPolicy, ReplayStatistics)>,
 }
 
 impl Comparison {
@@ -143,7 +143,11 @@ impl Comparison {
             let figures = mean_of(setup, seeds, |setup| {
                 let mut without = setup.clone();
                 without.pickers.ttft_objective = None;
-                replay(trace, setup, &mut ShippedRouter::new(trace, &without))
+                replay(
+                    trace,
+                    setup,
+                    &mut KvatlasRouterAdapter::new(trace, &without),
+                )
             });
             variants.push(("no objective", figures));
         }
@@ -166,7 +170,7 @@ impl Comparison {
     }
 
     /// The variants and the rivals, with their names.
-    pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &ReplayStatistics)> {
         let variants = self.variants.iter().map(|(name, figures)| (*name, figures));
         let rivals = self
             .rivals
@@ -176,7 +180,7 @@ impl Comparison {
     }
 
     /// A variant or a rival, if it was measured.
-    pub(crate) fn other(&self, name: &str) -> Option<&Figures> {
+    pub(crate) fn other(&self, name: &str) -> Option<&ReplayStatistics> {
         let (_, figures) = self.others().find(|(other, _)| *other == name)?;
         Some(figures)
     }
@@ -207,7 +211,7 @@ impl Comparison {
 
     /// Adds a line for each policy, and a finding if events route worse than estimates.
     pub(crate) fn add_to(&self, report: &mut Report, row_name: &str) {
-        let mut add = |policy: &str, setting: &str, figures: &Figures| {
+        let mut add = |policy: &str, setting: &str, figures: &ReplayStatistics| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
             let values = figures
                 .columns()
@@ -229,26 +233,35 @@ impl Comparison {
     }
 }
 
-pub(crate) fn ours(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Figures {
+pub(crate) fn ours(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> ReplayStatistics {
     mean_of(setup, seeds, |setup| {
-        replay(trace, setup, &mut ShippedRouter::new(trace, setup))
+        replay(trace, setup, &mut KvatlasRouterAdapter::new(trace, setup))
     })
 }
 
-pub(crate) fn theirs(rival: Rival, trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Figures {
+pub(crate) fn theirs(
+    rival: RivalRoutingPolicy,
+    trace: &Trace,
+    setup: &ReplaySetup,
+    seeds: &[u64],
+) -> ReplayStatistics {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut RivalRouter::new(rival, trace, setup))
     })
 }
 
 /// Each rival in its best setting, the best rival first.
-fn tuned_rivals(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Vec<(Rival, Figures)> {
-    let lateness = |figures: &Figures| figures.ttft_mean * figures.ttft_p90;
-    let best_of = |settings: Vec<Rival>| {
+fn tuned_rivals(
+    trace: &Trace,
+    setup: &ReplaySetup,
+    seeds: &[u64],
+) -> Vec<(RivalRoutingPolicy, ReplayStatistics)> {
+    let lateness = |figures: &ReplayStatistics| figures.ttft_mean * figures.ttft_p90;
+    let best_of = |settings: Vec<RivalRoutingPolicy>| {
         if let [only] = settings[..] {
             return Some(only);
         }
-        let tried = |rival: &Rival| {
+        let tried = |rival: &RivalRoutingPolicy| {
             (
                 *rival,
                 lateness(&theirs(*rival, trace, setup, &TUNING_SEEDS)),
@@ -259,7 +272,7 @@ fn tuned_rivals(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Vec<(Rival
     };
 
     let mut settings = BTreeMap::<_, Vec<_>>::new();
-    for rival in Rival::SETTINGS {
+    for rival in RivalRoutingPolicy::SETTINGS {
         settings.entry(rival.name()).or_default().push(rival);
     }
 
@@ -273,10 +286,10 @@ fn tuned_rivals(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Vec<(Rival
 fn mean_of(
     setup: &ReplaySetup,
     seeds: &[u64],
-    replay: impl Fn(&ReplaySetup) -> Figures + Sync,
-) -> Figures {
+    replay: impl Fn(&ReplaySetup) -> ReplayStatistics + Sync,
+) -> ReplayStatistics {
     let run = |seed: &u64| replay(&setup.with_seed(*seed));
-    Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
+    ReplayStatistics::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -287,9 +300,9 @@ mod tests {
     #[test]
     fn comparison_fails_if_kv_events_lose_to_estimates_beyond_the_spread() {
         let of_seeds = |seconds: [f64; 2]| {
-            Figures::mean(&seconds.map(|ttft_mean| Figures {
+            ReplayStatistics::mean(&seconds.map(|ttft_mean| ReplayStatistics {
                 ttft_mean,
-                ..Figures::default()
+                ..ReplayStatistics::default()
             }))
         };
         let is_clean = |with_events, without| {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::compare::{Comparison, KvatlasVariant};
 use super::figures::LatencyMetric;
 use crate::Report;
-use crate::fleet::routers::rivals::Rival;
+use crate::fleet::routers::rivals::RivalRoutingPolicy;
 
 const COLUMNS: [&str; 5] = ["rows", "policy", "TTFT mean", "TTFT P90", "response"];
 
@@ -21,7 +21,7 @@ pub(crate) enum Baseline {
 
 impl Baseline {
     pub(crate) fn round_robin() -> Self {
-        Self::Policy(Rival::RoundRobin.name())
+        Self::Policy(RivalRoutingPolicy::RoundRobin.name())
     }
 
     fn name(self) -> &'static str {
@@ -108,21 +108,21 @@ pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::fleet::results::figures::Figures;
+    use crate::fleet::results::figures::ReplayStatistics;
 
     /// A row with these mean times to the first token.
     pub(crate) fn row(ours: f64, mooncake: f64, round_robin: f64) -> Comparison {
-        let figures = |ttft_mean| Figures {
+        let figures = |ttft_mean| ReplayStatistics {
             ttft_mean,
-            ..Figures::default()
+            ..ReplayStatistics::default()
         };
         Comparison {
             ours: figures(ours),
             setting: "defaults",
             variants: Vec::new(),
             rivals: vec![
-                (Rival::Mooncake, figures(mooncake)),
-                (Rival::RoundRobin, figures(round_robin)),
+                (RivalRoutingPolicy::Mooncake, figures(mooncake)),
+                (RivalRoutingPolicy::RoundRobin, figures(round_robin)),
             ],
         }
     }

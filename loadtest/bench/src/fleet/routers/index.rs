@@ -20,7 +20,7 @@ const SAMPLE_TOKENS: f64 = 1_024.0;
 const ESTIMATED_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// What the index keeps between two calls.
-pub(crate) struct TraceIndex<'a> {
+pub(crate) struct SimulatedRouteIndex<'a> {
     trace: &'a Trace,
     seed: u64,
     /// The engines of each cluster, if clusters are peers.
@@ -30,18 +30,18 @@ pub(crate) struct TraceIndex<'a> {
     /// From an engine's step to the index.
     event_seconds: f64,
     /// By engine.
-    texts: HashMap<usize, EstimatedRoutes>,
+    texts: HashMap<usize, RoutedTextKeyTable>,
 }
 
 /// Close to an LRU table: a key lasts until a whole capacity of keys has been added since its last use.
 #[derive(Default)]
-struct EstimatedRoutes {
+struct RoutedTextKeyTable {
     /// By key: the time and the value of `added` at which it ends.
     ends: HashMap<u64, (Duration, u64)>,
     added: u64,
 }
 
-impl EstimatedRoutes {
+impl RoutedTextKeyTable {
     fn matched(&self, keys: &[u64], now: Duration) -> usize {
         let lasts = |(time, added): &(Duration, u64)| now < *time && self.added < *added;
         keys.partition_point(|key| self.ends.get(key).is_some_and(lasts))
@@ -64,11 +64,11 @@ struct Route {
 }
 
 pub(crate) struct IndexWithCaches<'i, 'a> {
-    index: &'i mut TraceIndex<'a>,
+    index: &'i mut SimulatedRouteIndex<'a>,
     engines: &'i [Engine<'a>],
 }
 
-impl<'a> TraceIndex<'a> {
+impl<'a> SimulatedRouteIndex<'a> {
     pub(crate) fn new(trace: &'a Trace, setup: &ReplaySetup, peer_engines: Option<usize>) -> Self {
         Self {
             trace,

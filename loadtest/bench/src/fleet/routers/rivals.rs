@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use router_cost::Load;
-use simulator::engine::Calibration;
+use simulator::engine::StepCostModel;
 
 use super::router::{Arrival, EngineView, Router};
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, prefill_seconds};
@@ -16,7 +16,7 @@ use crate::fleet::traffic::trace::{Request, Trace, uniform};
 
 /// A policy with its settings. *Backlog* is the uncached part of the prompts without a first token.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Rival {
+pub(crate) enum RivalRoutingPolicy {
     /// NVIDIA Dynamo 1.6: the least `scale x (backlog + prompt - credit x cached)` plus the distinct
     /// tokens in flight.
     Dynamo {
@@ -62,7 +62,7 @@ pub(crate) enum Rival {
     Hashing,
 }
 
-impl Rival {
+impl RivalRoutingPolicy {
     /// The settings among which each rival is tuned. They include its defaults.
     pub(crate) const SETTINGS: [Self; 26] = [
         Self::dynamo(1.0, 1.0),
@@ -138,7 +138,7 @@ struct OutstandingLoad {
 /// One engine as a policy sees it for one request.
 struct RivalCandidate<'a> {
     engine: usize,
-    speed: &'a Calibration,
+    speed: &'a StepCostModel,
     view: &'a EngineView,
     sent: &'a OutstandingLoad,
     cached: f64,
@@ -149,10 +149,10 @@ struct RivalCandidate<'a> {
 }
 
 pub(crate) struct RivalRouter<'a> {
-    rival: Rival,
+    rival: RivalRoutingPolicy,
     trace: &'a Trace,
     /// These two are by engine.
-    speeds: Vec<Calibration>,
+    speeds: Vec<StepCostModel>,
     sent: Vec<OutstandingLoad>,
     /// By request: the tokens that were thought to be cached.
     cached_tokens: Vec<u32>,
@@ -162,7 +162,7 @@ pub(crate) struct RivalRouter<'a> {
 }
 
 impl<'a> RivalRouter<'a> {
-    pub(crate) fn new(rival: Rival, trace: &'a Trace, setup: &ReplaySetup) -> Self {
+    pub(crate) fn new(rival: RivalRoutingPolicy, trace: &'a Trace, setup: &ReplaySetup) -> Self {
         Self {
             rival,
             trace,
@@ -185,12 +185,12 @@ impl<'a> RivalRouter<'a> {
         let longest = range(&each(&|at| at.cached)).1;
         let by_match = || each(&|at| only(at.cached == longest, at.sent.requests));
         match self.rival {
-            Rival::Dynamo { scale, credit } => each(&|at| {
+            RivalRoutingPolicy::Dynamo { scale, credit } => each(&|at| {
                 let prefill = at.sent.backlog_tokens + prompt - credit * at.cached;
                 let active = f64::from(at.view.distinct_tokens) - f64::from(at.view.shared_tokens);
                 scale * prefill.max(0.0) + active
             }),
-            Rival::SMetric { deadline } => {
+            RivalRoutingPolicy::SMetric { deadline } => {
                 let is_warm = longest > f64::from(request.repeated_tokens) / 2.0;
                 let at_home = range(&each(&|at| only(at.cached == longest, at.ttft))).0;
                 let stays = at_home <= deadline || all.iter().all(|at| at.ttft > deadline);
@@ -199,25 +199,25 @@ impl<'a> RivalRouter<'a> {
                     false => each(&|at| at.ttft * (at.sent.requests + 1e-3)),
                 }
             }
-            Rival::LMetric => {
+            RivalRoutingPolicy::LMetric => {
                 each(&|at| (at.sent.backlog_tokens + at.uncached) * (at.sent.requests + 1.0))
             }
-            Rival::Preble { .. } => each(&|at| {
+            RivalRoutingPolicy::Preble { .. } => each(&|at| {
                 let is_allowed = longest <= prompt / 2.0 || at.cached == longest;
                 only(is_allowed, at.sent.history_seconds + at.own_seconds)
             }),
-            Rival::Mooncake => each(&|at| at.ttft + 1e-6 * at.sent.requests),
-            Rival::LlmdWeights { prefix } => {
+            RivalRoutingPolicy::Mooncake => each(&|at| at.ttft + 1e-6 * at.sent.requests),
+            RivalRoutingPolicy::LlmdWeights { prefix } => {
                 let queues = scaled(each(&|at| f64::from(at.view.current_load.0)));
                 let rest = each(&|at| 2.0 * at.view.current_load.1 - prefix * at.cached / prompt);
                 weighted(&queues, 2.0, &rest)
             }
-            Rival::LlmdAffinity { share, behind } => {
+            RivalRoutingPolicy::LlmdAffinity { share, behind } => {
                 let load =
                     each(&|at| at.sent.backlog_tokens + at.uncached + 1e-3 * at.sent.requests);
                 weighted(&load, 1.0, &affinity(all, share * prompt, behind))
             }
-            Rival::LlmdLatency { share, behind } => {
+            RivalRoutingPolicy::LlmdLatency { share, behind } => {
                 let gaps = scaled(each(&|at| {
                     at.speed.decode * at.sent.requests
                         + at.speed.decode_context * at.sent.context_tokens
@@ -225,7 +225,7 @@ impl<'a> RivalRouter<'a> {
                 let latency = weighted(&scaled(each(&|at| at.ttft)), 4.0, &gaps);
                 weighted(&latency, 1.0, &affinity(all, share * prompt, behind))
             }
-            Rival::Sglang { imbalance } => {
+            RivalRoutingPolicy::Sglang { imbalance } => {
                 let requests = each(&|at| at.sent.requests);
                 let (least, most) = range(&requests);
                 let is_uneven = most - least > imbalance && most > 1.5 * least;
@@ -234,19 +234,19 @@ impl<'a> RivalRouter<'a> {
                     false => requests,
                 }
             }
-            Rival::RoundRobin => {
+            RivalRoutingPolicy::RoundRobin => {
                 let turn = self.routed % all.len();
                 (0..all.len()).map(|at| only(at == turn, 0.0)).collect()
             }
-            Rival::Random => each(&|_| 0.0),
-            Rival::Hashing => each(&|at| uniform((request.conversation, at.engine))),
+            RivalRoutingPolicy::Random => each(&|_| 0.0),
+            RivalRoutingPolicy::Hashing => each(&|at| uniform((request.conversation, at.engine))),
         }
     }
 
     fn route(&mut self, arrival: &Arrival<'_>) -> usize {
         let request = arrival.request;
         let window = match self.rival {
-            Rival::Preble { window } => window,
+            RivalRoutingPolicy::Preble { window } => window,
             _ => 0.0,
         };
         for sent in &mut self.sent {

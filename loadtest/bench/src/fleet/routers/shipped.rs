@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use router_cost::{AdapterId, Adapters};
 
-use super::index::TraceIndex;
+use super::index::SimulatedRouteIndex;
 use super::router::{Arrival, Router};
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind};
 use crate::fleet::engines::metrics::{Metrics, MetricsReader};
 use crate::fleet::pickers::{
-    BYTES_PER_TOKEN, Decision, MODEL, Pickers, SimulatedRequest, Topology, text_of,
+    BYTES_PER_TOKEN, Decision, MODEL, Pickers, RouterDeploymentSetup, SimulatedRequest, text_of,
 };
 use crate::fleet::replay::setup::{ClientOptions, ReplaySetup, RequestForm};
 use crate::fleet::traffic::trace::{Trace, hash_of};
 
-pub(crate) struct ShippedRouter<'a> {
+pub(crate) struct KvatlasRouterAdapter<'a> {
     pub(crate) pickers: Pickers,
-    index: TraceIndex<'a>,
+    index: SimulatedRouteIndex<'a>,
     trace: &'a Trace,
     clients: ClientOptions,
     seed: u64,
@@ -29,7 +29,7 @@ pub(crate) struct ShippedRouter<'a> {
     adapters: Vec<Adapters>,
 }
 
-impl<'a> ShippedRouter<'a> {
+impl<'a> KvatlasRouterAdapter<'a> {
     pub(crate) fn new(trace: &'a Trace, setup: &ReplaySetup) -> Self {
         Self::with_topology(trace, setup, setup.topology())
     }
@@ -37,7 +37,7 @@ impl<'a> ShippedRouter<'a> {
     pub(crate) fn with_topology(
         trace: &'a Trace,
         setup: &ReplaySetup,
-        mut topology: Topology,
+        mut topology: RouterDeploymentSetup,
     ) -> Self {
         let adapters = trace.requests.iter().filter_map(|request| request.adapter);
         if let Some(last) = adapters.max() {
@@ -46,7 +46,7 @@ impl<'a> ShippedRouter<'a> {
 
         let peer_engines = topology.peer_round_trip.map(|_| topology.engines);
         Self {
-            index: TraceIndex::new(trace, setup, peer_engines),
+            index: SimulatedRouteIndex::new(trace, setup, peer_engines),
             trace,
             clients: setup.clients,
             seed: setup.seed,
@@ -119,7 +119,7 @@ impl<'a> ShippedRouter<'a> {
     }
 }
 
-impl<'a> Router<'a> for ShippedRouter<'a> {
+impl<'a> Router<'a> for KvatlasRouterAdapter<'a> {
     fn submit(&mut self, arrival: &Arrival<'_>, engines: &[Engine<'a>]) {
         self.submit_to(0, arrival, engines);
     }

@@ -13,8 +13,8 @@ use crate::fleet::engines::models::EngineModel::{Base, Fast, Large, Moe, Slow};
 use crate::fleet::replay::clients::WAVE_HEIGHT;
 use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
-use crate::fleet::results::figures::{Figures, LatencyMetric};
-use crate::fleet::routers::rivals::Rival;
+use crate::fleet::results::figures::{LatencyMetric, ReplayStatistics};
+use crate::fleet::routers::rivals::RivalRoutingPolicy;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
@@ -64,10 +64,10 @@ enum MidRunChange {
     EnginesJoin,
 }
 
-struct FiguresByPolicy {
-    ours: Figures,
-    by_load: Figures,
-    hashing: Figures,
+struct StatisticsByPolicy {
+    ours: ReplayStatistics,
+    by_load: ReplayStatistics,
+    hashing: ReplayStatistics,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
@@ -101,16 +101,18 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
         &outcomes,
         |outcome| &outcome.by_load,
     ));
-    report.note(summary(Rival::Hashing.name(), &outcomes, |outcome| {
-        &outcome.hashing
-    }));
+    report.note(summary(
+        RivalRoutingPolicy::Hashing.name(),
+        &outcomes,
+        |outcome| &outcome.hashing,
+    ));
     Ok(report)
 }
 
 fn summary(
     policy: &str,
-    outcomes: &[FiguresByPolicy],
-    other: fn(&FiguresByPolicy) -> &Figures,
+    outcomes: &[StatisticsByPolicy],
+    other: fn(&StatisticsByPolicy) -> &ReplayStatistics,
 ) -> String {
     let ratios = outcomes.iter().map(|outcome| outcome.ratio(other(outcome)));
     let mean = (ratios.clone().map(f64::ln).sum::<f64>() / outcomes.len() as f64).exp();
@@ -186,14 +188,14 @@ impl RandomFleet {
         }
     }
 
-    fn measure(&self, seeds: &[u64]) -> FiguresByPolicy {
+    fn measure(&self, seeds: &[u64]) -> StatisticsByPolicy {
         let by_load = KvatlasVariant::ByLoad
             .apply(&self.setup)
             .expect("fleets route by cache");
-        FiguresByPolicy {
+        StatisticsByPolicy {
             ours: ours(&self.trace, &self.setup, seeds),
             by_load: ours(&self.trace, &by_load, seeds),
-            hashing: theirs(Rival::Hashing, &self.trace, &self.setup, seeds),
+            hashing: theirs(RivalRoutingPolicy::Hashing, &self.trace, &self.setup, seeds),
         }
     }
 }
@@ -228,12 +230,12 @@ impl MidRunChange {
     }
 }
 
-impl FiguresByPolicy {
-    fn ratio(&self, other: &Figures) -> f64 {
+impl StatisticsByPolicy {
+    fn ratio(&self, other: &ReplayStatistics) -> f64 {
         self.ours.answer_mean / other.answer_mean
     }
 
-    fn is_behind(&self, other: &Figures) -> bool {
+    fn is_behind(&self, other: &ReplayStatistics) -> bool {
         let spread = LatencyMetric::Response
             .spread(&self.ours)
             .max(LatencyMetric::Response.spread(other));

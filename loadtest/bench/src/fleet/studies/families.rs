@@ -23,7 +23,7 @@ use crate::fleet::results::chart::Chart;
 use crate::fleet::results::compare::{self, Comparison, ComparisonOptions, KvatlasVariant};
 use crate::fleet::results::figures::LatencyMetric;
 use crate::fleet::results::summary::{self, ComparisonGroup};
-use crate::fleet::routers::rivals::Rival;
+use crate::fleet::routers::rivals::RivalRoutingPolicy;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
@@ -191,7 +191,10 @@ impl FamilySample {
         comparison.add_to(report, &name);
 
         if args.set == FamilySet::Situations {
-            for simpler in [KvatlasVariant::ByLoad.name(), Rival::RoundRobin.name()] {
+            for simpler in [
+                KvatlasVariant::ByLoad.name(),
+                RivalRoutingPolicy::RoundRobin.name(),
+            ] {
                 for latency in LatencyMetric::ALL {
                     comparison.check_against(simpler, latency, report, &name);
                 }

@@ -11,8 +11,8 @@ use crate::fleet::engines::models::EngineModel;
 use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::ReplaySetup;
-use crate::fleet::results::figures::{self, Figures, measured};
-use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::results::figures::{self, ReplayStatistics, measured};
+use crate::fleet::routers::shipped::KvatlasRouterAdapter;
 use crate::fleet::traffic::trace::Trace;
 
 /// A request of an agent keeps the limits if its first token and the mean time between its tokens
@@ -58,8 +58,8 @@ struct FetchingVariant {
 
 /// Means over the seeds.
 #[derive(Debug)]
-struct Outcome {
-    figures: Figures,
+struct MeanFetchingStatistics {
+    figures: ReplayStatistics,
     /// The share of the requests that keep [`LIMITS`].
     kept: f64,
     /// The share of the prompts' tokens that went over the network.
@@ -113,7 +113,7 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<PublicTraceCase>) -> Resul
                     setup.load = row.load;
                     setup.load = most_users(&trace, setup.clone(), &variant, seeds);
                 }
-                let Outcome {
+                let MeanFetchingStatistics {
                     figures,
                     kept,
                     fetched,
@@ -178,7 +178,7 @@ fn measure(
     setup: &ReplaySetup,
     variant: &FetchingVariant,
     seeds: &[u64],
-) -> Outcome {
+) -> MeanFetchingStatistics {
     let run = |seed: &u64| {
         let setup = setup.with_seed(*seed);
         let mut topology = setup.topology();
@@ -186,7 +186,7 @@ fn measure(
         settings.fetch.enabled = variant.fetches;
         settings.policy.tier_tokens = variant.hardware.tier_tokens as u32;
         settings.policy.fetch_rate = variant.hardware.tokens_per_second() as u32;
-        let mut router = ShippedRouter::with_topology(trace, &setup, topology);
+        let mut router = KvatlasRouterAdapter::with_topology(trace, &setup, topology);
 
         let transfers = Transfers::new(variant.hardware, setup.engines);
         let mut replay = Replay::new(trace, &setup, transfers);
@@ -201,12 +201,12 @@ fn measure(
                 && record.last_token - record.first_token <= LIMITS.1 * gaps
         });
         let kept = kept.count() as f64 / measured.len() as f64;
-        (Figures::of(&sent), (kept, fetched))
+        (ReplayStatistics::of(&sent), (kept, fetched))
     };
     let (figures, (kept, fetched)): (Vec<_>, (Vec<_>, Vec<_>)) = seeds.par_iter().map(run).unzip();
     let mean = |shares: Vec<f64>| shares.iter().sum::<f64>() / shares.len() as f64;
-    Outcome {
-        figures: Figures::mean(&figures),
+    MeanFetchingStatistics {
+        figures: ReplayStatistics::mean(&figures),
         kept: mean(kept),
         fetched: mean(fetched),
     }

@@ -13,7 +13,7 @@ use super::autoscaler::{AutoscaledEngines, Autoscaler, AutoscalerInterval, Signa
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
-use crate::fleet::results::figures::Figures;
+use crate::fleet::results::figures::ReplayStatistics;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
@@ -81,9 +81,9 @@ struct SteadyLoadCase {
 }
 
 /// The whole course of a run, and the figures of its second half.
-struct Outcome {
+struct AutoscalingRunResult {
     periods: Vec<AutoscalerInterval>,
-    figures: Figures,
+    figures: ReplayStatistics,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
@@ -152,7 +152,7 @@ impl SteadyLoadCase {
         (slack * load).ceil() as usize..=most.ceil() as usize
     }
 
-    fn measure(&self, args: &Args) -> Result<Outcome> {
+    fn measure(&self, args: &Args) -> Result<AutoscalingRunResult> {
         let seconds = 60.0 * f64::from(args.minutes);
         let (trace, setup) = self.traffic(args, seconds);
         setup.validate(&trace)?;
@@ -170,8 +170,8 @@ impl SteadyLoadCase {
             !records.is_empty(),
             "no request is sent: give more --minutes"
         );
-        let figures = Figures::of(&records);
-        Ok(Outcome { periods, figures })
+        let figures = ReplayStatistics::of(&records);
+        Ok(AutoscalingRunResult { periods, figures })
     }
 
     fn traffic(&self, args: &Args, seconds: f64) -> (Trace, ReplaySetup) {
@@ -239,7 +239,7 @@ impl EngineBottleneck {
     }
 }
 
-impl Outcome {
+impl AutoscalingRunResult {
     fn add_to(&self, report: &mut Report, name: &str, sensible: &RangeInclusive<usize>) {
         let settled = &self.periods[self.periods.len() / 2..];
         let engines = || settled.iter().map(|period| period.engines);
@@ -289,9 +289,9 @@ mod tests {
                 engines,
                 signal: 0.0,
             };
-            let outcome = Outcome {
+            let outcome = AutoscalingRunResult {
                 periods: course.map(period).into(),
-                figures: Figures::default(),
+                figures: ReplayStatistics::default(),
             };
 
             let mut report = Report::default();

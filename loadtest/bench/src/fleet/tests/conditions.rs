@@ -10,9 +10,9 @@ use crate::fleet::replay::conditions::BypassTraffic;
 use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
-use crate::fleet::results::figures::Figures;
-use crate::fleet::routers::rivals::Rival;
-use crate::fleet::routers::shipped::ShippedRouter;
+use crate::fleet::results::figures::ReplayStatistics;
+use crate::fleet::routers::rivals::RivalRoutingPolicy;
+use crate::fleet::routers::shipped::KvatlasRouterAdapter;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions};
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
@@ -24,7 +24,7 @@ fn roomy() -> (Trace, ReplaySetup) {
     (trace, setup)
 }
 
-fn with(variant: KvatlasVariant, trace: &Trace, setup: &ReplaySetup) -> Figures {
+fn with(variant: KvatlasVariant, trace: &Trace, setup: &ReplaySetup) -> ReplayStatistics {
     let changed = variant.apply(setup).expect("it is a change");
     ours(trace, &changed, &[1])
 }
@@ -97,7 +97,7 @@ fn direct_clients_keep_their_conversations_at_one_engine() {
     let routed = ours(&trace, &setup, &[1]).hit_rate;
 
     setup.conditions.bypass = Some(BypassTraffic::DirectClients(1.0));
-    let direct = theirs(Rival::RoundRobin, &trace, &setup, &[1]).hit_rate;
+    let direct = theirs(RivalRoutingPolicy::RoundRobin, &trace, &setup, &[1]).hit_rate;
     assert!((direct - routed).abs() < 0.02, "{direct} {routed}");
 }
 
@@ -181,7 +181,7 @@ fn speculative_routes_raise_the_hit_rate_when_kv_events_are_late() {
     let hit_rate = |seconds| {
         let mut topology = setup.topology();
         topology.settings.speculation = std::time::Duration::from_secs(seconds);
-        let mut router = ShippedRouter::with_topology(&trace, &setup, topology);
+        let mut router = KvatlasRouterAdapter::with_topology(&trace, &setup, topology);
         replay(&trace, &setup, &mut router).hit_rate
     };
 
@@ -196,7 +196,7 @@ fn slow_engines_get_fewer_requests_than_round_robin_gives_them() {
     setup.conditions.slow_engines = 2;
 
     let ours = ours(&trace, &setup, &[1]).ttft_mean;
-    let in_turn = theirs(Rival::RoundRobin, &trace, &setup, &[1]).ttft_mean;
+    let in_turn = theirs(RivalRoutingPolicy::RoundRobin, &trace, &setup, &[1]).ttft_mean;
     assert!(ours < 0.7 * in_turn, "{ours} {in_turn}");
 }
 
@@ -208,10 +208,10 @@ fn requests_wait_for_the_slot_of_their_adapter() {
         request.reply_tokens = 100;
     }
     let mut setup = setup(EngineModel::Base, 160_000, 6.0);
-    let unlimited = theirs(Rival::Random, &trace, &setup, &[1]).ttft_mean;
+    let unlimited = theirs(RivalRoutingPolicy::Random, &trace, &setup, &[1]).ttft_mean;
 
     setup.engine.max_loras = 1;
-    let at_random = theirs(Rival::Random, &trace, &setup, &[1]).ttft_mean;
+    let at_random = theirs(RivalRoutingPolicy::Random, &trace, &setup, &[1]).ttft_mean;
     let routed = ours(&trace, &setup, &[1]).ttft_mean;
     assert!(at_random > 5.0 * unlimited, "{at_random} {unlimited}");
     assert!(routed < at_random / 2.0, "{routed} {at_random}");
@@ -244,11 +244,11 @@ fn proxy_concurrency_limit_refuses_excess_requests() {
     let trace = at_times(0..200);
     let mut setup = setup(EngineModel::Base, 160_000, 60.0);
     setup.clients.retries = Some(0);
-    let unlimited = theirs(Rival::RoundRobin, &trace, &setup, &[1]);
+    let unlimited = theirs(RivalRoutingPolicy::RoundRobin, &trace, &setup, &[1]);
     assert_eq!(unlimited.unanswered, 0.0);
 
     setup.conditions.requests_under_way_max = 20;
-    let limited = theirs(Rival::RoundRobin, &trace, &setup, &[1]);
+    let limited = theirs(RivalRoutingPolicy::RoundRobin, &trace, &setup, &[1]);
     assert!((0.3..0.8).contains(&limited.unanswered), "{limited:?}");
     assert!(limited.ttft_mean < unlimited.ttft_mean / 2.0, "{limited:?}");
 }
@@ -262,7 +262,7 @@ fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
     }
     let mut setup = setup(EngineModel::Base, 16_000, 0.1);
     setup.conditions.scrape_seconds = 5.0;
-    let mut router = ShippedRouter::new(&trace, &setup);
+    let mut router = KvatlasRouterAdapter::new(&trace, &setup);
 
     let hit_rate = replay(&trace, &setup, &mut router).hit_rate;
 

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use loadtest_testbed::Port;
 use serde_json::json;
-use simulator::engine::Calibration;
+use simulator::engine::StepCostModel;
 use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
 use crate::gateway::{Client, Fleet, Programs, post, start_index};
-use crate::quantiles::Quantiles;
+use crate::quantiles::SortedSamples;
 use crate::usage::machine;
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ const REPLY: usize = 24;
 const SETTLED: Duration = Duration::from_secs(1);
 
 /// A request that comes just after a step has begun waits for the next one, on any way.
-const STEP_SECONDS: f64 = Calibration::PUBLISHED.step;
+const STEP_SECONDS: f64 = StepCostModel::PUBLISHED.step;
 
 const COLUMNS: &[&str] = &["shared tokens", "engines", "TTFT p50 s", "TTFT p99 s"];
 
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
                 waits.extend(burst(args, &fleet, *context, *way).await?);
             }
         }
-        let waits = waits.map(Quantiles::of);
+        let waits = waits.map(SortedSamples::of);
         for (name, waits) in ["picked", "in turn"].iter().zip(&waits) {
             let times = [0.5, 0.99].map(|share| format!("{:.3}", waits.at(share)));
             let row = [context.to_string(), (*name).to_owned()];

@@ -168,7 +168,7 @@ async fn streams(
         // An engine that held back all first events would count as stalled, and lose its streams.
         allow(engines, number, 1);
         let client = connect(gateway, tls).await?;
-        let mut stream = Stream::open(client, number, prompt(number)).await?;
+        let mut stream = HeldOpenResponse::open(client, number, prompt(number)).await?;
         let event = stream.next().await?;
         ensure!(event.is_some(), "a stream ended before its first event");
         open.push(stream);
@@ -206,12 +206,12 @@ fn allow(engines: &[EchoEngine], stream: usize, parts: usize) {
     }
 }
 
-struct Stream {
+struct HeldOpenResponse {
     _client: Client,
     answer: Response<Incoming>,
 }
 
-impl Stream {
+impl HeldOpenResponse {
     async fn open(mut client: Client, number: usize, request: Request<Body>) -> Result<Self> {
         let request = with_header(request, "x-test", &number.to_string());
         let request = with_header(request, "x-echo", "sse=1");

@@ -110,7 +110,7 @@ impl Target {
 }
 
 /// Connects when a call needs it, also after the server has closed a connection.
-pub(super) struct Callers {
+pub(super) struct ScoreConnectionPool {
     target: Target,
     requests: Arc<RequestSource>,
     grpc: [Mutex<Option<Arc<GrpcConnection>>>; GRPC_CONNECTIONS],
@@ -119,7 +119,7 @@ pub(super) struct Callers {
     http_permits: Semaphore,
 }
 
-impl Callers {
+impl ScoreConnectionPool {
     pub(super) fn new(target: Target, requests: Arc<RequestSource>) -> Self {
         Self {
             target,

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::callers::{CallOutcome, Callers};
-use crate::quantiles::Quantiles;
+use super::callers::{CallOutcome, ScoreConnectionPool};
+use crate::quantiles::SortedSamples;
 use crate::usage::processor_seconds;
 
 #[derive(Clone, Copy)]
@@ -41,20 +41,23 @@ impl CallOutcomeCounts {
 
 /// Dropping it cancels its calls.
 pub(super) struct Generator {
-    counter: Arc<CallCounter>,
+    counter: Arc<OutcomeCountingCaller>,
     /// Each returns its lag in seconds.
     open_calls: JoinSet<f64>,
     random: SmallRng,
 }
 
-struct CallCounter {
-    callers: Callers,
+struct OutcomeCountingCaller {
+    callers: ScoreConnectionPool,
     server_process: u32,
     tally: watch::Sender<CallOutcomeCounts>,
 }
 
 impl Generator {
-    pub(super) async fn when_answered(callers: Callers, server_process: u32) -> Result<Self> {
+    pub(super) async fn when_answered(
+        callers: ScoreConnectionPool,
+        server_process: u32,
+    ) -> Result<Self> {
         retry(LIMIT, async || {
             let reply = timeout(LIMIT, callers.call(LIMIT)).await??;
             ensure!(reply == CallOutcome::Answer, "a single call gets {reply:?}");
@@ -63,7 +66,7 @@ impl Generator {
         .await?;
 
         Ok(Self {
-            counter: Arc::new(CallCounter {
+            counter: Arc::new(OutcomeCountingCaller {
                 callers,
                 server_process,
                 tally: watch::Sender::default(),
@@ -104,7 +107,7 @@ impl Generator {
         rate: f64,
         deadline: Duration,
         window: MeasurementWindow,
-    ) -> Result<(CallOutcomeCounts, Quantiles)> {
+    ) -> Result<(CallOutcomeCounts, SortedSamples)> {
         let mut counting = std::pin::pin!(self.counter.count(window));
         let mut lags = Vec::new();
         let mut due = Instant::now();
@@ -112,7 +115,7 @@ impl Generator {
         loop {
             tokio::select! {
                 biased;
-                tally = &mut counting => return Ok((tally?, Quantiles::of(lags))),
+                tally = &mut counting => return Ok((tally?, SortedSamples::of(lags))),
                 () = sleep_until(due) => {}
             }
 
@@ -135,7 +138,7 @@ impl Generator {
     }
 }
 
-impl CallCounter {
+impl OutcomeCountingCaller {
     async fn call(&self, deadline: Duration) {
         let sent = Instant::now();
         let reply = timeout(deadline, self.callers.call(deadline)).await;

@@ -131,12 +131,12 @@ mod tests {
     use rand::rngs::SmallRng;
 
     use super::*;
-    use crate::chat_texts::ChatTexts;
+    use crate::chat_texts::ChatTextGenerator;
 
     #[test]
     fn overload_chats_are_new_in_every_call() {
         let mut messages = Vec::new();
-        ChatTexts::read(200)
+        ChatTextGenerator::read(200)
             .unwrap()
             .add_turn(&mut messages, &mut SmallRng::seed_from_u64(1));
         let chats = PreparedChats {

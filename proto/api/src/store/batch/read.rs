@@ -36,8 +36,8 @@ impl InvalidBatch {
     }
 }
 
-impl From<names::UnknownValue> for InvalidBatch {
-    fn from(unknown: names::UnknownValue) -> Self {
+impl From<names::UnknownEnumNumber> for InvalidBatch {
+    fn from(unknown: names::UnknownEnumNumber) -> Self {
         Self::of(unknown.field, format!("unknown value {}", unknown.value))
     }
 }

@@ -23,23 +23,23 @@ const RETRY_WITHIN: Duration = Duration::from_secs(120);
 const REQUESTS_MAX: usize = 16_384;
 
 #[derive(Clone)]
-pub(in crate::admit) struct RefusedRequestAges(Arc<Mutex<AgeTable>>);
+pub(in crate::admit) struct RefusedRequestAges(Arc<Mutex<RefusedWaitTable>>);
 
-struct AgeTable {
-    by_request: Cache<RequestHash, RefusedWait>,
+struct RefusedWaitTable {
+    by_request: Cache<RequestHash, RefusedRequestTimes>,
     /// What the other pickers have yet to learn.
     updates: Vec<AgeNews>,
 }
 
 #[derive(Clone, Copy)]
-struct RefusedWait {
+struct RefusedRequestTimes {
     first_held_at: Instant,
     refused_at: Instant,
 }
 
 impl Default for RefusedRequestAges {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(AgeTable {
+        Self(Arc::new(Mutex::new(RefusedWaitTable {
             by_request: Cache::new(REQUESTS_MAX),
             updates: Vec::new(),
         })))
@@ -69,9 +69,9 @@ impl RefusedRequestAges {
     }
 }
 
-impl AgeTable {
+impl RefusedWaitTable {
     fn remember(&mut self, request: RequestHash, first_held_at: Instant) {
-        let refusal = RefusedWait {
+        let refusal = RefusedRequestTimes {
             first_held_at,
             refused_at: Instant::now(),
         };

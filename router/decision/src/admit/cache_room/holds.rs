@@ -10,9 +10,9 @@ use crate::admit::entry::{Entry, WaitReason};
 use crate::hash::EnginesHash;
 
 #[derive(Default)]
-pub(in crate::admit) struct AdmissionHolds(HashMap<EnginesHash, AdmissionHold>);
+pub(in crate::admit) struct AdmissionHolds(HashMap<EnginesHash, AdmissionHoldPeriod>);
 
-struct AdmissionHold {
+struct AdmissionHoldPeriod {
     since: Instant,
     /// Among the new contexts that lack room. `None` if all wait for something else.
     highest_priority: Option<i32>,
@@ -62,7 +62,7 @@ impl AdmissionHolds {
             return;
         }
 
-        let hold = self.0.entry(entry.caches).or_insert(AdmissionHold {
+        let hold = self.0.entry(entry.caches).or_insert(AdmissionHoldPeriod {
             since,
             highest_priority: None,
         });

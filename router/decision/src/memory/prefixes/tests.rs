@@ -1,4 +1,4 @@
-use router_monitor::EngineLoad;
+use router_monitor::EngineMetricsSample;
 
 use super::known::{CROWDED_HASHES, HASHES_MAX};
 use super::*;
@@ -33,7 +33,7 @@ fn recalled(
     hashes: &[u64],
     now: Instant,
 ) -> RememberedMatch {
-    let recall = RecallTarget {
+    let recall = PrefixLookupEndpoint {
         engine,
         placement: Placement::whole(engine.id),
         computed_within: Some(5 * SECOND),
@@ -73,7 +73,7 @@ fn confirmed_prefix_expires_with_its_ttl_or_an_engine_restart() {
     assert_eq!([share(5), share(6)], [1.0, 0.0]);
 
     for (start_ms, expected) in [(None, 1.0), (Some(7), 1.0), (Some(8), 0.0)] {
-        let mut sample = EngineLoad::of(Default::default());
+        let mut sample = EngineMetricsSample::of(Default::default());
         sample.process_start_ms = start_ms;
         engine.sampled(sample);
         assert_eq!(share(0), expected, "{start_ms:?}");
@@ -94,7 +94,7 @@ fn busy_engine(prompts: u32) -> Arc<Engine> {
              vllm:request_prefill_time_seconds_count {prompts}\n\
              vllm:request_prefill_kv_computed_tokens_sum {tokens}\n"
         );
-        let mut sample = EngineLoad::parse(&text).unwrap();
+        let mut sample = EngineMetricsSample::parse(&text).unwrap();
         sample.sampled_at = began + seconds * SECOND;
         engine.sampled(sample);
     }
@@ -112,7 +112,7 @@ fn prompt_ages_only_from_the_end_of_its_request() {
     let (memory, engine, began) = (PrefixMemory::new(SECOND), busy_engine(2), Instant::now());
     let placement = Placement::whole(engine.id);
     let after = |seconds: u32| {
-        let recall = RecallTarget {
+        let recall = PrefixLookupEndpoint {
             engine: &engine,
             placement,
             computed_within: None,

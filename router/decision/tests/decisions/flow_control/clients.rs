@@ -1,6 +1,6 @@
 //! One client's or model's requests do not cost another its turn.
 
-use router_decision::{ClientOrigin, KeyLimit, KnownClient, TenantHash};
+use router_decision::{ApiKeyRequestLimit, ClientOrigin, KnownClient, TenantHash};
 use router_discovery::{HOP_HEADER, PeerSettings, PoolEndpoint};
 
 use super::*;
@@ -107,7 +107,7 @@ async fn a_request_that_computes_nothing_does_not_wait_behind_prompts() {
 }
 
 fn with_key_limit(requests: u32) -> RouteRequest {
-    let limit = KeyLimit {
+    let limit = ApiKeyRequestLimit {
         key: 1,
         requests: requests.try_into().expect("not 0"),
     };
@@ -206,7 +206,9 @@ async fn hop_header_lifts_the_tenant_limit_for_peers_but_not_for_client_keys() {
             });
             picker.decider.decide(RouteRequest { client, ..request })
         };
-        picker.engine(A).sampled(EngineLoad::of(Load::default()));
+        picker
+            .engine(A)
+            .sampled(EngineMetricsSample::of(Load::default()));
 
         let _running = decide(chat()).await.expect("room");
         let forwarded = decide(with_header(HOP_HEADER, "0")).await;

@@ -52,7 +52,7 @@ impl Cluster {
     /// Every picker gets a sample with this many waiting requests.
     fn sampled(&self, waiting: u32) {
         for picker in &self.pickers {
-            picker.sampled(&EngineLoad::of(Load {
+            picker.sampled(&EngineMetricsSample::of(Load {
                 waiting,
                 ..Load::default()
             }));

@@ -1,6 +1,6 @@
 //! What the manifests of the cluster ask for, as they change.
 
-use router_discovery::{Criticality, PoolGroup, PoolView, PreciseRoutingPolicy, Strategy};
+use router_discovery::{Criticality, DeclaredBlockHashing, PoolGroup, PoolView, Strategy};
 use serde_json::{Value, json};
 
 use crate::kubernetes::api_server::ApiServer;
@@ -152,7 +152,7 @@ async fn fields_and_values_of_later_releases_are_ignored() {
 async fn without_a_policy_the_configured_strategy_holds() {
     let server = ApiServer::start().await;
     server.apply(pool("qwen", &[8000]));
-    let tracking = Strategy::Tracking(PreciseRoutingPolicy::default());
+    let tracking = Strategy::Tracking(DeclaredBlockHashing::default());
     let wanted = tracking.clone();
     let mut world = World::follow_with(server, |settings| settings.strategy = wanted).await;
     assert_eq!(world.view(|view| view.synced).await.strategy, tracking);

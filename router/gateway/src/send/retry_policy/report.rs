@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use router_monitor::{Outcome, PathFault};
 
-use super::{AttemptVerdict, BLAMELESS};
+use super::{AttemptHealthVerdict, BLAMELESS};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AttemptReport {
     pub(crate) side: PathSide,
     /// That side was sent a data-parallel rank.
     pub(crate) named_rank: bool,
-    pub(crate) result: Result<Reply, Failure>,
+    pub(crate) result: Result<ReplySummary, Failure>,
 }
 
 /// The part of a path that has ended its attempt.
@@ -24,7 +24,7 @@ pub(crate) enum PathSide {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reply {
+pub(crate) struct ReplySummary {
     /// The status of the response, or that of an error in its first event.
     pub(crate) status: u16,
     /// The status means that the engine has no room.
@@ -147,11 +147,11 @@ impl AttemptReport {
         )
     }
 
-    pub(super) fn verdict_on_transfer(self) -> AttemptVerdict {
+    pub(super) fn verdict_on_transfer(self) -> AttemptHealthVerdict {
         match self.status() {
-            Ok(status) => AttemptVerdict::PathSuspect(PathFault::Status(status)),
+            Ok(status) => AttemptHealthVerdict::PathSuspect(PathFault::Status(status)),
             Err(Failure::TransferWithdrawn) => BLAMELESS,
-            Err(_) => AttemptVerdict::PathSuspect(PathFault::NoAnswer),
+            Err(_) => AttemptHealthVerdict::PathSuspect(PathFault::NoAnswer),
         }
     }
 
@@ -164,7 +164,7 @@ impl AttemptReport {
     }
 }
 
-impl Reply {
+impl ReplySummary {
     fn is_declined(self, names_model: bool) -> bool {
         let is_about_settings = matches!(self.status, 401 | 403 | 413 | 414 | 431);
         match self.origin {
@@ -189,25 +189,27 @@ impl AttemptResultKind {
         }
     }
 
-    pub(super) fn verdict_on_engine(self) -> AttemptVerdict {
+    pub(super) fn verdict_on_engine(self) -> AttemptHealthVerdict {
         match self {
-            Self::Busy => AttemptVerdict::Ended(Outcome::Busy),
+            Self::Busy => AttemptHealthVerdict::Ended(Outcome::Busy),
             Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => {
-                AttemptVerdict::Suspect
+                AttemptHealthVerdict::Suspect
             }
-            Self::NoAnswer(Failure::Unreachable) => AttemptVerdict::Ended(Outcome::Unreachable),
+            Self::NoAnswer(Failure::Unreachable) => {
+                AttemptHealthVerdict::Ended(Outcome::Unreachable)
+            }
             Self::NoAnswer(Failure::TimedOut | Failure::Silent(_)) => {
-                AttemptVerdict::Ended(Outcome::Abandoned)
+                AttemptHealthVerdict::Ended(Outcome::Abandoned)
             }
             _ => BLAMELESS,
         }
     }
 
     /// A peer's other models may work.
-    pub(super) fn verdict_on_peer(self) -> AttemptVerdict {
+    pub(super) fn verdict_on_peer(self) -> AttemptHealthVerdict {
         match self {
-            Self::Failed(status) => AttemptVerdict::PathSuspect(PathFault::Status(status)),
-            Self::KeyRefused => AttemptVerdict::PathSuspect(PathFault::Status(401)),
+            Self::Failed(status) => AttemptHealthVerdict::PathSuspect(PathFault::Status(status)),
+            Self::KeyRefused => AttemptHealthVerdict::PathSuspect(PathFault::Status(401)),
             _ => BLAMELESS,
         }
     }

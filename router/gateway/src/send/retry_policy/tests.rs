@@ -1,6 +1,6 @@
 use super::*;
 
-const CHAT: RequestFacts = RequestFacts {
+const CHAT: RequestRetryConstraints = RequestRetryConstraints {
     names_model: true,
     names_rank: false,
     is_single_use: false,
@@ -19,7 +19,7 @@ impl Destination for char {
 }
 
 /// `a` is an engine, `a=p` SGLang's pair, and `a<p` vLLM's. A path that ends in `!` is avoided.
-fn candidate(word: &str) -> (AttemptPath<char>, PathStatus) {
+fn candidate(word: &str) -> (AttemptPath<char>, PathHealthRating) {
     let letters = Vec::from_iter(word.chars());
     let kv_source = match letters.get(1) {
         Some('=') => Some((KvSourceKind::NeededPrefill, letters[2])),
@@ -27,9 +27,9 @@ fn candidate(word: &str) -> (AttemptPath<char>, PathStatus) {
         _ => None,
     };
     let path_status = if word.ends_with('!') {
-        PathStatus::Avoided
+        PathHealthRating::Avoided
     } else {
-        PathStatus::Good
+        PathHealthRating::Good
     };
 
     let engine = letters[0];
@@ -60,7 +60,7 @@ fn report(word: &str, current: &AttemptPlan<char>) -> AttemptReport {
         "timeout" => Err(Failure::TimedOut),
         "silent" => Err(Failure::Silent(Duration::from_secs(1))),
         "withdrawn" => Err(Failure::TransferWithdrawn),
-        _ => Ok(Reply {
+        _ => Ok(ReplySummary {
             status: word[..3].parse().unwrap(),
             is_busy: word.starts_with("429") || word.contains("busy"),
             had_gateway_key: word.contains("key"),
@@ -75,7 +75,7 @@ fn report(word: &str, current: &AttemptPlan<char>) -> AttemptReport {
 }
 
 /// Returns each attempt with its verdict, and then what the client gets.
-fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
+fn play(request: RequestRetryConstraints, candidates: &str, results: &str) -> String {
     let candidates = || candidates.split(' ').map(candidate);
     let mut retry_policy = RetryPolicy::new(request, Some('a'));
     let mut next_path = retry_policy.choose(candidates());
@@ -92,10 +92,10 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
             kept = word;
         }
         match step.verdict {
-            AttemptVerdict::Open | BLAMELESS => {}
-            AttemptVerdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
-            AttemptVerdict::Suspect => seen.push("Suspect".to_owned()),
-            AttemptVerdict::PathSuspect(_) => seen.push("PathSuspect".to_owned()),
+            AttemptHealthVerdict::Open | BLAMELESS => {}
+            AttemptHealthVerdict::Ended(outcome) => seen.push(format!("{outcome:?}")),
+            AttemptHealthVerdict::Suspect => seen.push("Suspect".to_owned()),
+            AttemptHealthVerdict::PathSuspect(_) => seen.push("PathSuspect".to_owned()),
         }
 
         next_path = match step.next {
@@ -115,7 +115,7 @@ fn play(request: RequestFacts, candidates: &str, results: &str) -> String {
     }
 }
 
-fn check(request: RequestFacts, table: &[(&str, &str, &str)]) {
+fn check(request: RequestRetryConstraints, table: &[(&str, &str, &str)]) {
     for (candidates, results, expected) in table {
         assert_eq!(play(request, candidates, results), *expected, "{results}");
     }
@@ -142,24 +142,24 @@ fn retry_excludes_engines_that_have_failed() {
 #[test]
 #[rustfmt::skip]
 fn retry_rules_depend_on_the_kind_of_request_and_earlier_attempts() {
-    check(RequestFacts::default(), &[
+    check(RequestRetryConstraints::default(), &[
         ("a b", "404", "a -> 404"),
         ("a b", "500", "a -> 500"),
         ("a b", "503 200", "a Suspect b -> 200"),
     ]);
 
-    check(RequestFacts { names_rank: true, ..CHAT }, &[
+    check(RequestRetryConstraints { names_rank: true, ..CHAT }, &[
         ("a b", "422 200", "a+rank a -> 200"),
         ("a b c", "400 500 500 200", "a+rank a Suspect b Suspect c -> 200"),
         ("a b", "429 422", "a+rank Busy b -> 422"),
     ]);
 
-    check(RequestFacts { names_rank: true, is_single_use: true, ..CHAT }, &[
+    check(RequestRetryConstraints { names_rank: true, is_single_use: true, ..CHAT }, &[
         ("a b", "503", "a Suspect -> 503"),
         ("a b", "unreachable 200", "a Unreachable b -> 200"),
     ]);
 
-    check(RequestFacts { reached_elsewhere: 9, ..CHAT }, &[
+    check(RequestRetryConstraints { reached_elsewhere: 9, ..CHAT }, &[
         ("a b", "cut", "a Suspect -> NoAnswer"),
         ("a<p a<q a b", "kv_source:500 500", "ap Suspect a Suspect -> 500"),
     ]);

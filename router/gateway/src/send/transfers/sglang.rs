@@ -6,31 +6,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
-use router_monitor::PairWait;
-use router_openai::TransferBodies;
+use router_monitor::PendingPrefillDecodeAttempts;
+use router_openai::TransferBodyBuilder;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
 use crate::send::retry_policy::PathSide;
 use crate::send::upstream::EngineAnswer;
-use crate::send::{EngineAttemptPlan, EnginePath, FinishedAttempt, Sender};
+use crate::send::{EngineAttemptPlan, EnginePath, FinishedAttempt, RetryingRequestSender};
 
 /// SGLang notices a closed connection within 4 s, and refuses the client's `rid` until then.
 const ID_TAKEN_FOR: Duration = Duration::from_millis(4_500);
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     pub(super) async fn prefill_at_sglang(
         &mut self,
         current: &EngineAttemptPlan,
         transfers: &mut KvTransferPlan,
         mut prefill: Prefill,
-        bodies: &TransferBodies,
+        bodies: &TransferBodyBuilder,
     ) -> FinishedAttempt {
         let path = &current.path;
         let decode_attempt = self.routed.observer.take_attempt();
         let decode_attempt = decode_attempt.unwrap_or_else(|| path.engine.attempt(None));
-        let mut wait = PairWait::new(prefill.attempt(), decode_attempt);
+        let mut wait = PendingPrefillDecodeAttempts::new(prefill.attempt(), decode_attempt);
 
         let rank = self
             .changes
@@ -100,7 +100,11 @@ impl Sender<'_> {
     }
 
     /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
-    async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> PathSide {
+    async fn until_pair_is_lost(
+        &self,
+        path: &EnginePath,
+        wait: &mut PendingPrefillDecodeAttempts,
+    ) -> PathSide {
         // A connection that does not open must say so itself, because then the attempt does not count.
         sleep(self.gateway.settings.connect_timeout).await;
 

@@ -9,31 +9,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use router_decision::{KvTransferPlan, P2pSource, PREFILL_HEADER, Prefill, RequestEvent};
 use router_monitor::{Engine, Outcome, Path, PathFault};
-use router_openai::{End, ResponseTap, TransferBodies, TransferId};
+use router_openai::{End, ResponseTap, TransferBodyBuilder, TransferId};
 use tokio::time::{Instant, timeout};
 
 use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};
 use crate::send::aborted::mark_abort_as_unavailable;
 use crate::send::connection::EngineError;
 use crate::send::retry_policy::{KvSourceKind, PathSide};
-use crate::send::{Answered, EngineAttemptPlan, FinishedAttempt, Sender};
+use crate::send::{Answered, EngineAttemptPlan, FinishedAttempt, RetryingRequestSender};
 
 /// An unstreamed answer does not show the end of its transfer. vLLM counts the request as waiting
 /// until then, and has taken it in after this time.
 const INTAKE_TIME: Duration = Duration::from_secs(5);
 
-struct ComputedPrompt {
+struct PrefillEngineResponse {
     /// The body of the prefill engine's answer.
     answer: Vec<u8>,
     transfer_id: Option<TransferId>,
 }
 
-impl Sender<'_> {
+impl RetryingRequestSender<'_> {
     pub(super) async fn fetch_at_vllm(
         &mut self,
         current: &EngineAttemptPlan,
         transfers: &mut KvTransferPlan,
-        bodies: &TransferBodies,
+        bodies: &TransferBodyBuilder,
     ) -> FinishedAttempt {
         let Some(source) = transfers.source.take() else {
             return withdrawn("the request has no P2P source");
@@ -49,7 +49,7 @@ impl Sender<'_> {
         current: &EngineAttemptPlan,
         transfers: &mut KvTransferPlan,
         mut prefill: Prefill,
-        bodies: &TransferBodies,
+        bodies: &TransferBodyBuilder,
     ) -> FinishedAttempt {
         // The decode engine is not judged by the time that the prefill engine takes.
         drop(self.routed.observer.take_attempt());
@@ -60,7 +60,7 @@ impl Sender<'_> {
             None => self.compute_prompt(&mut prefill, None, bodies).await,
         };
         let prefill = transfers.prefill.insert(prefill);
-        let ComputedPrompt {
+        let PrefillEngineResponse {
             answer,
             transfer_id,
         } = match computed {
@@ -92,8 +92,8 @@ impl Sender<'_> {
         &mut self,
         prefill: &mut Prefill,
         source: &P2pSource,
-        bodies: &TransferBodies,
-    ) -> Result<ComputedPrompt, Box<FinishedAttempt>> {
+        bodies: &TransferBodyBuilder,
+    ) -> Result<PrefillEngineResponse, Box<FinishedAttempt>> {
         let failed = match self.compute_prompt(prefill, Some(source), bodies).await {
             Ok(computed) => return Ok(computed),
             Err(failed) => failed,
@@ -117,8 +117,8 @@ impl Sender<'_> {
         &self,
         prefill: &mut Prefill,
         source: Option<&P2pSource>,
-        bodies: &TransferBodies,
-    ) -> Result<ComputedPrompt, Box<FinishedAttempt>> {
+        bodies: &TransferBodyBuilder,
+    ) -> Result<PrefillEngineResponse, Box<FinishedAttempt>> {
         let mut attempt = prefill.attempt();
         attempt.abandon_on_drop();
         let engine = &prefill.engine;
@@ -139,7 +139,7 @@ impl Sender<'_> {
             Some(Ok(answer)) => {
                 engine.answered_prefill();
                 attempt.progressed();
-                return Ok(ComputedPrompt {
+                return Ok(PrefillEngineResponse {
                     answer,
                     transfer_id,
                 });

@@ -2,9 +2,9 @@ use super::TransferKind::{Fetch, Prefill};
 use super::*;
 
 /// `pa` is the transfer from prefill engine `p` to decode engine `a`.
-fn pair(name: &str) -> BlamedPart<char> {
+fn pair(name: &str) -> BlamedPathPart<char> {
     let engines = Vec::from_iter(name.chars());
-    BlamedPart::Pair {
+    BlamedPathPart::Pair {
         kind: Prefill,
         from: engines[0],
         to: engines[1],
@@ -97,11 +97,11 @@ fn an_avoided_engine_gets_one_probe_for_all_its_partners() {
 #[test]
 fn path_failures_are_tracked_per_transfer_kind_and_per_peer_model() {
     let now = Instant::now();
-    let model = |model: &str| BlamedPart::PeerModel {
+    let model = |model: &str| BlamedPathPart::PeerModel {
         peer: "ohio".to_owned(),
         model: model.to_owned(),
     };
-    let fetch = BlamedPart::Pair {
+    let fetch = BlamedPathPart::Pair {
         kind: Fetch,
         from: 'p',
         to: 'a',

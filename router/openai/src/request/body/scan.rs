@@ -6,7 +6,9 @@ use std::ops::Range;
 use memchr::{memchr, memchr2, memmem};
 
 use super::{BodyError, DEPTH_MAX};
-use crate::request::multimodal::{MULTIMODAL_ITEM_BYTES, NamedMultimodalItem, is_multimodal_data};
+use crate::request::multimodal::{
+    MULTIMODAL_ITEM_BYTES, MultimodalItemWithUuid, is_multimodal_data,
+};
 
 const NUMBER_BYTES_MAX: usize = 512;
 
@@ -36,14 +38,14 @@ pub(super) struct BodyScanResult {
     pub(super) multimodal_data: Vec<Range<usize>>,
     pub(super) has_multimodal_parts: bool,
     pub(super) multimodal_types: Vec<usize>,
-    pub(super) named_multimodal_items: Vec<NamedMultimodalItem>,
+    pub(super) named_multimodal_items: Vec<MultimodalItemWithUuid>,
     pub(super) ignored: Vec<Range<usize>>,
-    pub(super) turns: Vec<MessagePosition>,
+    pub(super) turns: Vec<ChatMessageSpan>,
     pub(super) item_ends: Vec<usize>,
 }
 
 /// A message of the user or the model.
-pub struct MessagePosition {
+pub struct ChatMessageSpan {
     /// The message's object in the body, with its braces.
     pub at: Range<usize>,
     /// The message is the user's, not the model's.
@@ -116,7 +118,7 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
                     let part = &json[part_start..=position];
                     found
                         .named_multimodal_items
-                        .push(NamedMultimodalItem::new(uuid, part));
+                        .push(MultimodalItemWithUuid::new(uuid, part));
                 }
                 depth = depth.saturating_sub(1);
             }
@@ -139,7 +141,7 @@ impl BodyScanResult {
         if let Some(is_from_user) = item.is_from_user
             && self.turns.len() < TURNS_MAX
         {
-            self.turns.push(MessagePosition {
+            self.turns.push(ChatMessageSpan {
                 at: item.start..end,
                 is_from_user,
             });

@@ -23,10 +23,10 @@ fn body_with_a_lone_surrogate_yields_fields_but_no_document() {
     let body = br#"{ "prompt" : { "a" : "\ud800" } , "stream" : true } "#;
     let fields = BodyFields::read(body, true).unwrap();
     assert_eq!(
-        &body[fields.at(BodyMember::Prompt).unwrap()],
+        &body[fields.at(BodyMemberName::Prompt).unwrap()],
         br#"{ "a" : "\ud800" }"#
     );
-    assert_eq!(&body[fields.at(BodyMember::Stream).unwrap()], b"true");
+    assert_eq!(&body[fields.at(BodyMemberName::Stream).unwrap()], b"true");
     assert!(fields.document.take().is_none());
 }
 
@@ -227,7 +227,7 @@ fn random_documents_are_read_as_serde_json_reads_them() {
             let model = theirs.get("model").and_then(Value::as_str);
             let model = model.filter(|model| !model.is_empty());
             assert_eq!(model, named.model.as_deref(), "{shown}");
-            let prompt = named.at(BodyMember::Messages).unwrap_or_default();
+            let prompt = named.at(BodyMemberName::Messages).unwrap_or_default();
             let prompt = serde_json::from_slice(&text[prompt]).ok();
             assert_eq!(prompt.as_ref(), theirs.get("messages"), "{shown}");
             let document = named.document.take().map(Value::Object);

@@ -13,12 +13,12 @@ const CACHE_MEMBERS: [&str; 4] = [
 /// Events of responses and of messages have `usage` within one of these.
 const ENVELOPES: [&str; 2] = ["response", "message"];
 
-pub(super) struct CachedTokens {
+pub(super) struct PrefillCachedTokenFields {
     members: Vec<(String, String)>,
     prompt_tokens: Option<usize>,
 }
 
-impl CachedTokens {
+impl PrefillCachedTokenFields {
     /// `None` if the decode engine knows at least as much as the prefill engine's `answer` says.
     pub(super) fn read(answer: &RawObject<'_>) -> Option<Self> {
         let usage = answer.object("usage")?;

@@ -15,7 +15,7 @@ fn sglang(name: &str) -> String {
 }
 
 async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<PrefillResponseFields>> {
-    let request = TransferBodies::read(body.as_bytes(), path).unwrap();
+    let request = TransferBodyBuilder::read(body.as_bytes(), path).unwrap();
     PrefillResponseFields::read(&request, prefill.to_owned().into()).await
 }
 

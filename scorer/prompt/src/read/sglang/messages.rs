@@ -2,19 +2,21 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Messages, SglangRules, into_fields, lines, named_choice, take, text_part, texts};
+use super::{
+    Messages, SglangConversionRules, into_fields, lines, named_choice, take, text_part, texts,
+};
 use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::{ObjectFields, Path, within};
 use crate::read::messages::{call, content_of, image};
-use crate::reasoning::{EffortStyle, THINK_TAGS};
+use crate::reasoning::{ReasoningEffortDialect, THINK_TAGS};
 
 /// Prefixes of the types of tools that Anthropic's servers define. The model is not shown them.
 const SERVER_TOOLS: [&str; 4] = ["web_search_", "computer_", "bash_", "text_editor_"];
 
 pub(in crate::read) fn to_chat(
     mut body: ObjectFields<'static>,
-    rules: SglangRules,
+    rules: SglangConversionRules,
     limits: &RequestLimits,
 ) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     let Some(turns) = body.array("messages", limits.messages)? else {
@@ -55,11 +57,11 @@ pub(in crate::read) fn to_chat(
     into_fields(chat, messages)
 }
 
-fn switch_thinking(chat: &mut Map<String, Value>, is_on: bool, rules: SglangRules) {
+fn switch_thinking(chat: &mut Map<String, Value>, is_on: bool, rules: SglangConversionRules) {
     let effort_if_on = match rules.reasoning.efforts {
-        EffortStyle::Mistral => Some("medium"),
-        EffortStyle::Hunyuan => Some("high"),
-        EffortStyle::Usual | EffortStyle::Nemotron => None,
+        ReasoningEffortDialect::Mistral => Some("medium"),
+        ReasoningEffortDialect::Hunyuan => Some("high"),
+        ReasoningEffortDialect::Usual | ReasoningEffortDialect::Nemotron => None,
     };
 
     if let Some(effort) = effort_if_on
@@ -76,7 +78,7 @@ fn switch_thinking(chat: &mut Map<String, Value>, is_on: bool, rules: SglangRule
 fn convert_turns(
     system: &Value,
     turns: Vec<Value>,
-    rules: SglangRules,
+    rules: SglangConversionRules,
     limits: &RequestLimits,
 ) -> Result<Messages, BodyError> {
     let is_blank = system.as_str().is_some_and(|text| text.trim().is_empty());
@@ -149,7 +151,7 @@ fn attach_system(messages: &mut Messages, index: usize, text: &str) {
 }
 
 /// The messages of one turn. Tool results keep their position among the user's texts.
-fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangRules) -> Vec<Value> {
+fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangConversionRules) -> Vec<Value> {
     let mut messages = Vec::new();
     let mut parts = Vec::new();
     let mut calls = Vec::new();
@@ -264,7 +266,7 @@ fn search_result(block: &Value) -> Option<Value> {
     (!labelled.is_empty()).then(|| text_part(labelled.join("\n")))
 }
 
-fn tool(mut tool: Value, rules: SglangRules) -> Option<Value> {
+fn tool(mut tool: Value, rules: SglangConversionRules) -> Option<Value> {
     let kind = tool["type"].as_str().unwrap_or_default();
     if SERVER_TOOLS.iter().any(|prefix| kind.starts_with(prefix)) {
         return None;

@@ -2,7 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Messages, SglangRules, into_fields, lines, named_choice, take, text_part, texts};
+use super::{
+    Messages, SglangConversionRules, into_fields, lines, named_choice, take, text_part, texts,
+};
 use crate::limits::RequestLimits;
 use crate::read::BodyError;
 use crate::read::fields::ObjectFields;
@@ -16,7 +18,7 @@ const PACKED_REASONING: &str = "sglang-reasoning-";
 
 pub(in crate::read) fn to_chat(
     mut body: ObjectFields<'static>,
-    rules: SglangRules,
+    rules: SglangConversionRules,
     limits: &RequestLimits,
 ) -> Result<(ObjectFields<'static>, Vec<usize>), BodyError> {
     let items = input_items(&mut body, limits)?;
@@ -126,7 +128,7 @@ fn label(content: &mut Value) {
 }
 
 /// Whether two messages in a row are pieces of one turn of the assistant.
-fn is_same_turn(last: &Value, next: &Value, rules: SglangRules) -> bool {
+fn is_same_turn(last: &Value, next: &Value, rules: SglangConversionRules) -> bool {
     let only_reasoning = last["content"].is_null() && last["tool_calls"].is_null();
     let announced_call = last["phase"] == "commentary"
         && next["tool_calls"].is_array()

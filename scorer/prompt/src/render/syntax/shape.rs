@@ -6,7 +6,7 @@ use std::thread;
 
 use minijinja::machinery::{Token, tokenize};
 
-use crate::render::{TemplateError, environment};
+use crate::render::{TemplateCompileError, environment};
 
 /// The deepest nesting of brackets.
 const BRACKETS: usize = 64;
@@ -18,7 +18,7 @@ const BRANCHES: usize = 512;
 
 /// Refuses sources that nest too deep to compile. Lexer errors are left to the compiler, whose
 /// messages are better.
-pub(in crate::render) fn check(source: &str) -> Result<(), TemplateError> {
+pub(in crate::render) fn check(source: &str) -> Result<(), TemplateCompileError> {
     let mut block = ExpressionDepth::default();
     let mut branches = 0;
     let mut after_block_start = false;
@@ -34,7 +34,7 @@ pub(in crate::render) fn check(source: &str) -> Result<(), TemplateError> {
         after_block_start = matches!(token, Token::BlockStart);
         block.push(&token);
 
-        let error = |reason: String| TemplateError {
+        let error = |reason: String| TemplateCompileError {
             line: usize::from(span.start_line),
             reason,
         };

@@ -27,16 +27,16 @@ struct FinishedQuery {
     latency: Duration,
 }
 
-fn one_slot() -> Arc<FairQueryQueue> {
-    FairQueryQueue::new(1, 1 << 30, Histogram::new([1.0]))
+fn one_slot() -> Arc<SizeFairQueryQueue> {
+    SizeFairQueryQueue::new(1, 1 << 30, Histogram::new([1.0]))
 }
 
-fn join(queue: &Arc<FairQueryQueue>, query: Query) -> Result<PendingPermit, OverloadCause> {
+fn join(queue: &Arc<SizeFairQueryQueue>, query: Query) -> Result<PendingPermit, OverloadCause> {
     let reservation = queue.bytes.reserve(query.bytes)?;
     queue.join(reservation, QueryArrival::now(query.timeout))
 }
 
-fn call(queue: &Arc<FairQueryQueue>, query: Query) -> JoinHandle<FinishedQuery> {
+fn call(queue: &Arc<SizeFairQueryQueue>, query: Query) -> JoinHandle<FinishedQuery> {
     let began = Instant::now();
     let waiting = join(queue, query);
     let work = async move {
@@ -54,7 +54,7 @@ fn call(queue: &Arc<FairQueryQueue>, query: Query) -> JoinHandle<FinishedQuery> 
 
 /// Calls at random times, whatever the answers.
 async fn offer(
-    queue: &Arc<FairQueryQueue>,
+    queue: &Arc<SizeFairQueryQueue>,
     query: Query,
     rate: f64,
     seconds: f64,

@@ -8,14 +8,14 @@ use tokio::task::spawn_blocking;
 
 use crate::engines::call::TokenizeError;
 use crate::engines::clients::RenderApiSupport;
-use crate::engines::comparisons::{IdentifiedEngine, TokenMismatch, template_of};
+use crate::engines::comparisons::{EngineAddressAndVersion, TokenMismatch, template_of};
 use crate::engines::model_engine::ModelEngine;
 use crate::engines::probe_record::ProbeResult;
 use crate::engines::probes::Probe;
 use crate::engines::registry::Engines;
 use crate::models::PreparedPrompt;
 
-pub(super) struct ProbeSeries<'a> {
+pub(super) struct TokenizeProbeRunner<'a> {
     engines: &'a Arc<Engines>,
     engine: &'a ModelEngine,
     /// The rules by which the scorer renders its side. Settings can make them another version's.
@@ -26,7 +26,7 @@ pub(super) struct ProbeSeries<'a> {
     pub(super) has_untokenized: bool,
 }
 
-impl<'a> ProbeSeries<'a> {
+impl<'a> TokenizeProbeRunner<'a> {
     pub(super) fn new(engines: &'a Arc<Engines>, engine: &'a ModelEngine, rules: Engine) -> Self {
         let render = match engine.version {
             Engine::Vllm(_) if engine.version.since(0, 18, 0) => RenderApiSupport::Open,
@@ -90,7 +90,7 @@ impl<'a> ProbeSeries<'a> {
 
         if let (None, Some(ours), Some(loaded)) = (&result.difference, ours, &self.loaded) {
             let identified =
-                IdentifiedEngine::new(self.engine.client.address(), self.engine.version);
+                EngineAddressAndVersion::new(self.engine.client.address(), self.engine.version);
             let template = template_of(&self.engines.models, &self.engine.model, loaded);
             result.difference = TokenMismatch::first(ours, theirs, identified, template)
                 .map(|difference| format!("{difference}, in the probe \"{}\"", probe.name));

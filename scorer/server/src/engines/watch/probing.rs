@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use scorer_prompt::with_causes;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::probe_series::ProbeSeries;
+use super::probe_series::TokenizeProbeRunner;
 use crate::engines::answers::TokenizeFailure;
 use crate::engines::clients::RECHECK_INTERVAL;
 use crate::engines::model_engine::ModelEngine;
@@ -19,7 +19,7 @@ use crate::engines::probe_record::ProbeRecord;
 use crate::engines::registry::Engines;
 use crate::engines::renderings::RenderingId;
 use crate::engines::served::BaseModel;
-use crate::engines::template::ProbedTemplate;
+use crate::engines::template::ChatTemplateFingerprint;
 use crate::view::IndexReadView;
 
 /// Operators filter log lines by this name.
@@ -191,7 +191,7 @@ fn is_left_to_engines(engines: &Engines, model: &str, base: &BaseModel) -> bool 
 async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
     let model = &engine.model;
     let rules = engines.rules_at(model, &engine.address);
-    let mut series = ProbeSeries::new(engines, &engine, rules);
+    let mut series = TokenizeProbeRunner::new(engines, &engine, rules);
     let began = Instant::now();
     let answered = series.run().await;
 
@@ -250,7 +250,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
 }
 
 /// A template that prints the date changes its answers at all its engines at once.
-fn probe_again(engines: &Engines, model: &str, template: ProbedTemplate) {
+fn probe_again(engines: &Engines, model: &str, template: ChatTemplateFingerprint) {
     let served = engines.served();
     let Some((_, base, _)) = served.find(model) else {
         return;

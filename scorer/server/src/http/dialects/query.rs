@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::http::instances::InstanceNames;
 use crate::http::json::{self, HashNumber};
-use crate::scoring::{ScoreOutcome, ScoredEndpoint};
+use crate::scoring::{ScoredEndpoint, UnencodedScoreResponse};
 
 /// The default tenant of Mooncake and routing group of Dynamo. It stands for all clusters.
 pub(super) const DEFAULT_GROUP: &str = "default";
@@ -193,7 +193,10 @@ impl DialectJson {
 
 impl EndpointSelection {
     /// Refuses an outcome for an adapter if the hashes are valid for the base model only.
-    pub(super) fn check(&self, outcome: ScoreOutcome) -> Result<ScoreOutcome, Failure> {
+    pub(super) fn check(
+        &self,
+        outcome: UnencodedScoreResponse,
+    ) -> Result<UnencodedScoreResponse, Failure> {
         if self.base_model_only && outcome.answer.lora.is_some() {
             return Err(invalid(
                 "model_name",

@@ -15,7 +15,7 @@ use crate::scoring::ScoredEndpoint;
 type Tokens = [u64; Medium::ALL.len()];
 
 #[derive(Debug, PartialEq, Eq)]
-struct RankTokens<'a> {
+struct RankMatchedTokens<'a> {
     id: Cow<'a, str>,
     rank: u32,
     tokens: Tokens,
@@ -23,14 +23,14 @@ struct RankTokens<'a> {
 
 /// The matched tokens of every rank, sorted by instance id and rank.
 #[derive(Debug)]
-pub(super) struct InstanceMatches<'a>(Vec<RankTokens<'a>>);
+pub(super) struct InstanceMatches<'a>(Vec<RankMatchedTokens<'a>>);
 
 impl<'a> InstanceMatches<'a> {
     pub(super) fn of(
         scored_endpoints: &[&'a ScoredEndpoint],
         id: impl Fn(&'a Endpoint) -> Cow<'a, str>,
     ) -> Self {
-        let counted = scored_endpoints.iter().map(|scored| RankTokens {
+        let counted = scored_endpoints.iter().map(|scored| RankMatchedTokens {
             id: id(&scored.publisher.endpoint),
             rank: scored.publisher.rank.0,
             tokens: tokens(scored),
@@ -50,7 +50,7 @@ impl<'a> InstanceMatches<'a> {
     }
 
     /// Each instance's ranks, in the order of the ids.
-    fn instances(&self) -> impl Iterator<Item = (&str, &[RankTokens<'_>])> {
+    fn instances(&self) -> impl Iterator<Item = (&str, &[RankMatchedTokens<'_>])> {
         let instances = self.0.chunk_by(|a, b| a.id == b.id);
         instances.map(|ranks| (&*ranks[0].id, ranks))
     }
@@ -70,7 +70,7 @@ struct DynamoReply<'a> {
     scores: GpuTokensByInstance<'a>,
     /// For every block, how many ranks have it and all before it on the GPU.
     frequencies: Vec<u64>,
-    instances: Instances<'a>,
+    instances: InstanceMatchesJson<'a>,
 }
 
 pub(super) fn dynamo<'a>(
@@ -80,7 +80,7 @@ pub(super) fn dynamo<'a>(
     DynamoReply {
         scores: GpuTokensByInstance(counts),
         frequencies: frequencies(scored_endpoints),
-        instances: Instances {
+        instances: InstanceMatchesJson {
             counts,
             names: &["longest_matched", "gpu", "dp", "cpu", "disk"],
         },
@@ -93,22 +93,22 @@ pub(super) fn mooncake<'a>(
     counts: &'a InstanceMatches<'_>,
 ) -> impl Serialize + use<'a> {
     let names = &["longest_matched", "GPU", "DP", "CPU", "DISK"];
-    BTreeMap::from([(tenant, Instances { counts, names })])
+    BTreeMap::from([(tenant, InstanceMatchesJson { counts, names })])
 }
 
 /// GPU tokens by instance and rank.
 struct GpuTokensByInstance<'a>(&'a InstanceMatches<'a>);
 
 /// GPU tokens by rank.
-struct GpuTokensByRank<'a>(&'a [RankTokens<'a>]);
+struct GpuTokensByRank<'a>(&'a [RankMatchedTokens<'a>]);
 
-struct Instances<'a> {
+struct InstanceMatchesJson<'a> {
     counts: &'a InstanceMatches<'a>,
     /// The dialect's names of an instance's fields.
     names: &'static [&'static str; 5],
 }
 
-struct Instance<'a>(&'a [RankTokens<'a>], &'static [&'static str; 5]);
+struct InstanceTokensJson<'a>(&'a [RankMatchedTokens<'a>], &'static [&'static str; 5]);
 
 impl Serialize for GpuTokensByInstance<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -124,14 +124,15 @@ impl Serialize for GpuTokensByRank<'_> {
     }
 }
 
-impl Serialize for Instances<'_> {
+impl Serialize for InstanceMatchesJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let instances = self.counts.instances();
-        serializer.collect_map(instances.map(|(id, ranks)| (id, Instance(ranks, self.names))))
+        serializer
+            .collect_map(instances.map(|(id, ranks)| (id, InstanceTokensJson(ranks, self.names))))
     }
 }
 
-impl Serialize for Instance<'_> {
+impl Serialize for InstanceTokensJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(ranks, [longest, gpu, dp, cpu, disk]) = self;
         // An instance with several ranks reports the best rank's counts.

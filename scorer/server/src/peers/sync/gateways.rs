@@ -25,7 +25,7 @@ pub trait PeerGateways {
     fn clients(&self) -> impl Future<Output = io::Result<Vec<EngineClient>>> + Send;
 }
 
-pub struct GatewaySource<G> {
+pub struct GatewaySampleSource<G> {
     gateways: G,
     /// The gateway that answered last.
     client: Option<EngineClient>,
@@ -45,7 +45,7 @@ enum ReadError {
     NoSample,
 }
 
-impl<G: PeerGateways + Send + Sync> SampleSource for GatewaySource<G> {
+impl<G: PeerGateways + Send + Sync> SampleSource for GatewaySampleSource<G> {
     fn location(&self) -> String {
         format!("{}{}", self.gateways.url(), G::KEYS_PATH)
     }
@@ -62,7 +62,7 @@ impl<G: PeerGateways + Send + Sync> SampleSource for GatewaySource<G> {
     }
 }
 
-impl<G: PeerGateways> GatewaySource<G> {
+impl<G: PeerGateways> GatewaySampleSource<G> {
     pub fn new(gateways: G) -> Self {
         Self {
             gateways,

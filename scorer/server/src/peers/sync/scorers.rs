@@ -7,7 +7,7 @@ use std::time::Duration;
 use common_live::{OwnOrPeerCluster, ScorerAddresses, ScorerChannel};
 use common_server::access::TokenFile;
 use common_server::diagnosis::with_causes;
-use common_server::tls::{ClientTls, TlsSettingNames};
+use common_server::tls::{ClientTlsPaths, TlsSettingNames};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{KeySample, SampleKeysRequest};
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ const TLS_SETTINGS: TlsSettingNames = TlsSettingNames {
     certificate: "a client certificate",
 };
 
-pub struct ScorerSource {
+pub struct ScorerSampleSource {
     peer: PeerScorerSettings,
     addresses: Arc<ScorerAddresses>,
     /// The scorer that answered last.
@@ -46,11 +46,11 @@ pub struct ScorerSource {
     _stops_lookups: DropGuard,
 }
 
-impl ScorerSource {
+impl ScorerSampleSource {
     /// Use within a Tokio runtime.
     pub fn new(peer: PeerScorerSettings) -> Self {
         // The peer would reject this cluster's certificate, and must not get its token.
-        let tls = ClientTls {
+        let tls = ClientTlsPaths {
             authority: peer.ca.clone(),
             identity: None,
         };
@@ -125,7 +125,7 @@ impl ScorerSource {
     }
 }
 
-impl SampleSource for ScorerSource {
+impl SampleSource for ScorerSampleSource {
     fn location(&self) -> String {
         self.peer.urls.join(", ")
     }

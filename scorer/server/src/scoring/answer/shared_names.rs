@@ -18,7 +18,7 @@ use proto_model::{Endpoint, Publisher};
 use scorer_replica::PublisherDirectory;
 
 use super::scored_endpoint::ScoredEndpoint;
-use crate::view::{DirectoryReadGuards, NameCount, Warnings};
+use crate::view::{DirectoryReadGuards, SameNamePublisherCount, Warnings};
 
 /// Leaves one score per name.
 pub(crate) fn deduplicate(
@@ -59,7 +59,7 @@ pub(crate) fn deduplicate(
 fn shared_names(
     directories: &DirectoryReadGuards<'_>,
     scored_endpoints: &[ScoredEndpoint],
-) -> BTreeMap<Arc<Publisher>, NameCount> {
+) -> BTreeMap<Arc<Publisher>, SameNamePublisherCount> {
     let mut shared = BTreeMap::new();
     for scored in scored_endpoints {
         if shared.contains_key(&scored.publisher) {
@@ -104,9 +104,9 @@ fn worst(same: &[ScoredEndpoint], listed: usize) -> Option<ScoredEndpoint> {
 /// Addresses that occur in several clusters. Replies that name endpoints by address add the cluster
 /// to these, so that two engines do not appear as one.
 #[derive(Debug, Default)]
-pub(crate) struct SharedAddresses(BTreeSet<String>);
+pub(crate) struct AddressesInSeveralClusters(BTreeSet<String>);
 
-impl SharedAddresses {
+impl AddressesInSeveralClusters {
     pub(crate) fn among<'a>(
         directories: &DirectoryReadGuards<'_>,
         endpoints: impl Iterator<Item = &'a Endpoint>,

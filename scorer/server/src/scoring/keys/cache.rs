@@ -12,7 +12,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use proto_model::engine::{EngineDigest, EngineExtras, EngineHasher, EngineVersion, HashAlgorithm};
+use proto_model::engine::{
+    BlockHashExtras, EngineDigest, EngineHasher, EngineVersion, HashAlgorithm,
+};
 use proto_model::{BlockKey, EngineHash, KeySpace, LocalHash, TokenId};
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
@@ -53,7 +55,7 @@ pub struct KeyCacheStats {
 
 /// What a chunk's hashes depend on besides its tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct HashContext {
+struct ChunkHashParameters {
     algorithm: HashAlgorithm,
     version: EngineVersion,
     block_size: u32,
@@ -66,7 +68,7 @@ struct ChunkHash(u64);
 
 #[derive(Debug)]
 struct HashedChunk {
-    context: HashContext,
+    context: ChunkHashParameters,
     tokens: Box<[TokenId]>,
     hashes: Box<[EngineHash]>,
     last: EngineDigest,
@@ -152,7 +154,7 @@ impl KeyCache {
         let mut add = |hashes: &[EngineHash]| {
             out.extend(hashes.iter().map(|hash| scope.engine_key(*hash)));
         };
-        let mut context = HashContext {
+        let mut context = ChunkHashParameters {
             algorithm: hasher.rules().algorithm,
             version: hasher.rules().version,
             block_size: space.block_size,
@@ -195,7 +197,7 @@ impl KeyCache {
 }
 
 impl HashedChunk {
-    fn is(&self, context: &HashContext, tokens: &[TokenId]) -> bool {
+    fn is(&self, context: &ChunkHashParameters, tokens: &[TokenId]) -> bool {
         self.context == *context && *self.tokens == *tokens
     }
 }
@@ -216,7 +218,7 @@ fn hashes<'t>(
     let mut chain = after.unwrap_or_else(|| hasher.root());
 
     let hashes = blocks
-        .map(|block| chain.push(block, &EngineExtras::default()))
+        .map(|block| chain.push(block, &BlockHashExtras::default()))
         .collect();
     (hashes, chain.digest())
 }

@@ -16,7 +16,7 @@ use crate::engines::Rendering;
 use crate::settings::Weights;
 use crate::view::IndexReadView;
 
-pub(crate) struct BestHolders<'a> {
+pub(crate) struct BestHolderSelector<'a> {
     query: &'a ScoreQuery,
     /// If it is set, only its engines are drawn.
     rendering: Option<&'a Rendering>,
@@ -62,7 +62,7 @@ pub(crate) fn tie_seed(query: &ScoreQuery) -> u64 {
     }
 }
 
-impl<'a> BestHolders<'a> {
+impl<'a> BestHolderSelector<'a> {
     /// `None` if the query does not ask for them.
     pub(crate) fn new(
         query: &'a ScoreQuery,

@@ -17,7 +17,7 @@ use super::index_query::{HolderMatch, IndexQuery};
 use super::markers::{KeyedPrompt, PromptMarkers};
 use super::reuse::ReuseLimits;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
+use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 
 /// Holders by the length that is to be tried next.
 type ByLength = BTreeMap<usize, Vec<Holder>>;
@@ -28,8 +28,8 @@ type ByLayout = BTreeMap<(Arc<CacheLayout>, bool), Vec<(Holder, usize)>>;
 /// One prompt under one plan, in one store.
 pub(super) struct LayoutLookup<'a, 'plan> {
     pub(super) query: &'a IndexQuery<'a>,
-    pub(super) plan: &'plan KeyPlan,
-    pub(super) source: &'a BlockKeyInputs<'a>,
+    pub(super) plan: &'plan BlockKeyScheme,
+    pub(super) source: &'a PromptKeySource<'a>,
     pub(super) keys: &'a [BlockKey],
     pub(super) reuse: ReuseLimits,
 }

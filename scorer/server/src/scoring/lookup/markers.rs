@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use hashbrown::HashMap;
 use proto_model::{
-    BlockKey, Holder, InnerMarkerInput, KeySpace, LayoutGroup, Scope, inner_marker_key,
+    BlockKey, Holder, KeySpace, LayoutGroup, PromptWithBlockKeys, Scope, inner_marker_key,
 };
 use scorer_index::Scratch;
 
 use super::index_query::IndexQuery;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
+use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 
 type ByHolder = HashMap<Holder, usize>;
 
@@ -19,8 +19,8 @@ type ByHolder = HashMap<Holder, usize>;
 #[derive(Clone, Copy)]
 pub(super) struct KeyedPrompt<'a> {
     pub(super) query: &'a IndexQuery<'a>,
-    pub(super) plan: &'a KeyPlan,
-    pub(super) source: &'a BlockKeyInputs<'a>,
+    pub(super) plan: &'a BlockKeyScheme,
+    pub(super) source: &'a PromptKeySource<'a>,
     pub(super) keys: &'a [BlockKey],
 }
 
@@ -186,7 +186,7 @@ impl<'a> PromptMarkers<'a> {
         let PreparedPrompt::Tokens(prompt) = source.prepared else {
             return None;
         };
-        let prompt = InnerMarkerInput {
+        let prompt = PromptWithBlockKeys {
             tokens: prompt.text.ids(),
             context: &prompt.extras.context(),
             form: plan.form,

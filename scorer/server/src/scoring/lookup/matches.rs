@@ -7,7 +7,7 @@ use scorer_index::{Match, Scratch};
 use super::index_query::{HolderMatch, IndexQuery};
 use super::layout::LayoutLookup;
 use super::reuse::ReuseLimits;
-use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
+use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 
 /// The largest key buffer that a thread keeps between queries.
 const KEPT_KEYS: usize = 64 * 1024;
@@ -30,8 +30,8 @@ impl LookupBuffers {
 /// Appends one plan's matches to `found`, each with the part that the engine can reuse.
 pub(super) fn add_matches<'plan>(
     query: &IndexQuery<'_>,
-    plan: &'plan KeyPlan,
-    source: &BlockKeyInputs<'_>,
+    plan: &'plan BlockKeyScheme,
+    source: &PromptKeySource<'_>,
     workspace: &mut LookupBuffers,
     found: &mut Vec<HolderMatch<'plan>>,
 ) {

@@ -6,7 +6,7 @@ use scorer_index::PrefixIndex;
 use scorer_prompt::Engine;
 
 use super::index_query::HolderMatch;
-use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
+use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 
 /// SGLang computes fewer tokens than this again, although its host tier has them.
 const SGLANG_LOADED_TOKENS_MIN: u32 = 10;
@@ -28,7 +28,11 @@ pub(crate) struct ReuseLimits {
 }
 
 impl ReuseLimits {
-    pub(crate) fn of(source: &BlockKeyInputs<'_>, plan: &KeyPlan, keys: &[BlockKey]) -> Self {
+    pub(crate) fn of(
+        source: &PromptKeySource<'_>,
+        plan: &BlockKeyScheme,
+        keys: &[BlockKey],
+    ) -> Self {
         let blocks_before = |left_out: u32| match source.prepared.reusable_tokens() {
             Some(tokens) => {
                 (tokens.saturating_sub(left_out) / plan.space.block_size.max(1)) as usize

@@ -14,7 +14,7 @@ use super::index_query::{HolderMatch, IndexQuery};
 use super::matches::{LookupBuffers, add_matches};
 use super::reuse::ReuseLimits;
 use crate::models::PreparedPrompt;
-use crate::scoring::keys::{BlockKeyInputs, KeyPlan};
+use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 
 /// So many of the last tokenised blocks decide whether tokenising goes on.
 const TAIL_BLOCKS: usize = 256;
@@ -43,11 +43,11 @@ struct KnownPrefixLengths {
 }
 
 /// The prompt's keys under one plan, and what one store's candidates hold of them.
-pub(super) struct TraceInputs<'a> {
+pub(super) struct PromptMatchesInStore<'a> {
     pub(super) store: usize,
     pub(super) query: &'a IndexQuery<'a>,
-    pub(super) plan: &'a KeyPlan,
-    pub(super) source: &'a BlockKeyInputs<'a>,
+    pub(super) plan: &'a BlockKeyScheme,
+    pub(super) source: &'a PromptKeySource<'a>,
     pub(super) reuse: &'a ReuseLimits,
     pub(super) matches: &'a [HolderMatch<'a>],
 }
@@ -71,7 +71,7 @@ impl<'a> CacheMissTracer<'a> {
             .any(|seen_blocks| seen_blocks.may_continue(tail))
     }
 
-    pub(super) fn add(&mut self, traced: &TraceInputs<'_>, workspace: &mut LookupBuffers) {
+    pub(super) fn add(&mut self, traced: &PromptMatchesInStore<'_>, workspace: &mut LookupBuffers) {
         let content = traced.query.content;
         let block_size = traced.plan.space.block_size;
 
@@ -108,7 +108,7 @@ impl<'a> CacheMissTracer<'a> {
     /// `missing` are the keys after the `held` blocks.
     fn reach(
         &self,
-        traced: &TraceInputs<'_>,
+        traced: &PromptMatchesInStore<'_>,
         held: usize,
         missing: &[BlockKey],
     ) -> KnownPrefixLengths {

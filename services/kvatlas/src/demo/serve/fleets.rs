@@ -18,7 +18,7 @@ pub(super) const ENGINES: usize = 6;
 /// A cache holds about a third of the conversations, so the fleet has room for all and no engine does.
 const CACHE_TOKENS: usize = 20_000;
 
-pub(super) struct Fleets {
+pub(super) struct ComparedEngineFleets {
     engines: Vec<PerRouter<EngineSim>>,
     round_robin: Mutex<RoundRobin>,
 }
@@ -30,7 +30,7 @@ struct RoundRobin {
     is_skipped: [bool; ENGINES],
 }
 
-impl Fleets {
+impl ComparedEngineFleets {
     pub(super) async fn start(model_files: &Path) -> Result<Self> {
         let tokenizer = Arc::new(Tokenizer::from_file(&model_files.join("tokenizer.json"))?);
         let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));

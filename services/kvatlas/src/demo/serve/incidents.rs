@@ -8,7 +8,7 @@ use services_overview::RoundRobinComparison;
 use simulator::{EngineCoreState, Faults};
 use tokio::time::sleep;
 
-use super::fleets::{Fleets, engine_name};
+use super::fleets::{ComparedEngineFleets, engine_name};
 
 /// The indexes of `engine-2` and `engine-5`.
 const CRASHING: usize = 1;
@@ -35,7 +35,11 @@ enum Incident {
 
 /// Never returns.
 #[expect(clippy::print_stdout, reason = "incidents are this command's output")]
-pub(super) async fn repeat(fleets: &Fleets, pool: &PoolAdmin, comparison: &RoundRobinComparison) {
+pub(super) async fn repeat(
+    fleets: &ComparedEngineFleets,
+    pool: &PoolAdmin,
+    comparison: &RoundRobinComparison,
+) {
     loop {
         for (letter, (pause_s, incident)) in ('A'..).zip(SCRIPT) {
             sleep(Duration::from_secs(pause_s)).await;
@@ -73,7 +77,7 @@ impl Incident {
     }
 
     /// The gateway is told of a drain, as by `kvatlas pool`. It has to notice a crash by itself.
-    async fn apply(self, fleets: &Fleets, pool: &PoolAdmin) -> Result<()> {
+    async fn apply(self, fleets: &ComparedEngineFleets, pool: &PoolAdmin) -> Result<()> {
         let index = self.engine();
         match self {
             Self::Crash => {

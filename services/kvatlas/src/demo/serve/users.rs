@@ -11,7 +11,7 @@ use services_overview::{PerRouter, RoundRobinComparison};
 use simulator::EngineSim;
 use tokio::time::sleep;
 
-use super::fleets::{ENGINES, Fleets};
+use super::fleets::{ComparedEngineFleets, ENGINES};
 use crate::demo::chat_client::ChatClient;
 use crate::demo::conversation::Conversation;
 
@@ -31,7 +31,7 @@ struct User {
 impl Users {
     /// Users in the middle of their conversations, so that there are cache hits to find from the first
     /// second on. The gateway learns from the KV events which engine has which conversation.
-    pub(super) async fn with_cached_histories(fleets: &Fleets) -> Result<Self> {
+    pub(super) async fn with_cached_histories(fleets: &ComparedEngineFleets) -> Result<Self> {
         let users =
             (0..COUNT).map(|number| User::start(number as u64, fleets.both(number % ENGINES)));
         Ok(Self(try_join_all(users).await?))
@@ -41,7 +41,7 @@ impl Users {
     pub(super) async fn chat(
         self,
         gateway_url: &str,
-        fleets: &Fleets,
+        fleets: &ComparedEngineFleets,
         comparison: &RoundRobinComparison,
     ) {
         let users = self.0.into_iter();
@@ -70,7 +70,12 @@ impl User {
     }
 
     /// Each turn waits for both replies, so that both fleets get exactly the same traffic.
-    async fn chat(mut self, gateway_url: &str, fleets: &Fleets, comparison: &RoundRobinComparison) {
+    async fn chat(
+        mut self,
+        gateway_url: &str,
+        fleets: &ComparedEngineFleets,
+        comparison: &RoundRobinComparison,
+    ) {
         loop {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use common_engine::EngineDescription;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 use indexer_ingest::{
-    EngineCondition, EngineOutage, EventSocket, IngestorHandle, PoolEngine, RankSockets,
+    EngineCondition, EngineOutage, EventSocketAvailability, IngestorHandle, PoolEngine, RankSockets,
 };
 use router_discovery::PoolControl;
 use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
@@ -16,7 +16,7 @@ use services_config::Config;
 use services_overview::{Overview, examine_pool_problems, publish_pool};
 use tokio::time::{sleep, timeout};
 
-use crate::roles::ConfigReloads;
+use crate::roles::ReloadedConfigReceiver;
 use crate::roles::picker::{Pool, reload_pool};
 
 /// How often the engines' health and the pool's problems are looked at.
@@ -29,7 +29,7 @@ pub(super) async fn follow_pool(
     mut config: Config,
     monitor: IngestorHandle,
     overview: Arc<Overview>,
-    reloads: ConfigReloads,
+    reloads: ReloadedConfigReceiver,
 ) {
     // An ingestor needs no other clusters, no admin key and no load, only restarts, ranks and counters.
     config.gateway.engine_admin_key = None;
@@ -101,7 +101,7 @@ async fn report_problems(control: &PoolControl) {
     }
 }
 
-async fn follow_endpoints(control: &PoolControl, mut reloads: ConfigReloads) {
+async fn follow_endpoints(control: &PoolControl, mut reloads: ReloadedConfigReceiver) {
     loop {
         let mut config = reloads.next().await;
         Arc::make_mut(&mut config).epp.peers.clear();
@@ -191,10 +191,10 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
     }
 
     described.condition.event_socket = match engine.event_sources.as_deref() {
-        None => EventSocket::Unreported,
-        Some([]) => EventSocket::Absent,
-        Some(_) if described.sockets.is_empty() => EventSocket::Elsewhere,
-        Some(_) => EventSocket::Own,
+        None => EventSocketAvailability::Unreported,
+        Some([]) => EventSocketAvailability::Absent,
+        Some(_) if described.sockets.is_empty() => EventSocketAvailability::Elsewhere,
+        Some(_) => EventSocketAvailability::Own,
     };
     described
 }

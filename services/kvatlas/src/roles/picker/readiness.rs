@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::admin::ReadyGate;
+use common_server::admin::ReadinessConditionHandle;
 use router_decision::Scorers;
 use router_discovery::{PoolView, Strategy};
 use tokio::sync::watch;
@@ -35,7 +35,7 @@ pub(super) fn knows_a_scorer(scorers: &Scorers) -> bool {
 
 /// Keeps a picker that would route by load from replacing one that knows its scorers. Never returns,
 /// because a dropped gate is not ready.
-pub(super) async fn wait_for_scorers(gate: ReadyGate, scorers: Arc<Scorers>) {
+pub(super) async fn wait_for_scorers(gate: ReadinessConditionHandle, scorers: Arc<Scorers>) {
     gate.not_ready("no name in epp.scorers has an address yet");
     let found = async {
         while !knows_a_scorer(&scorers) {
@@ -51,7 +51,7 @@ pub(super) async fn wait_for_scorers(gate: ReadyGate, scorers: Arc<Scorers>) {
 /// Tells probes through `gate`, and the front end through `ready`, whether the pool has synced.
 /// Never returns.
 pub(super) async fn report_pool(
-    gate: ReadyGate,
+    gate: ReadinessConditionHandle,
     ready: watch::Sender<bool>,
     mut views: watch::Receiver<Arc<PoolView>>,
     may_be_empty: bool,

@@ -8,11 +8,11 @@ use axum::Router;
 use axum::http::Method;
 use axum::middleware::{from_fn_with_state, map_response};
 use common_server::access::{
-    AccountOfToken, AllowedClients, OperatorOnlyCalls, RequestOriginCheck, Right, TokenReviews,
+    AccountOfToken, AllowedClients, OperatorOnlyCalls, RequestOriginCheck, Right, TokenReviewCache,
 };
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
-use common_server::failed_calls::{FailedCalls, count_failed_http};
+use common_server::failed_calls::{FailedCallCounters, count_failed_http};
 use common_server::http::with_json_errors;
 use common_server::listener::ListenerSettings;
 use common_server::port::{BoundPort, PortError};
@@ -34,8 +34,8 @@ const DRAIN_CALLS: [&str; 2] = [
 /// new tokens. So `Score` and probes always get a connection.
 const HTTP_CONNECTIONS_MAX: usize = 4096;
 
-static TOKEN_REVIEWS: LazyLock<Arc<TokenReviews>> =
-    LazyLock::new(|| TokenReviews::new(account_of_token()));
+static TOKEN_REVIEWS: LazyLock<Arc<TokenReviewCache>> =
+    LazyLock::new(|| TokenReviewCache::new(account_of_token()));
 
 pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
     bind(config, address, "http/1.1").await
@@ -125,7 +125,7 @@ pub(crate) fn bound_url(port: &BoundPort) -> Result<String> {
 pub(crate) fn answer_http(
     port: BoundPort,
     router: Router,
-    failed_calls: FailedCalls,
+    failed_calls: FailedCallCounters,
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Infallible>> + Send {
     let layers = (

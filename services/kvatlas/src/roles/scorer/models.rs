@@ -11,7 +11,7 @@ use scorer_server::Scorer;
 use services_config::{Config, models_settings};
 use tokio::sync::oneshot;
 
-use crate::roles::ConfigReloads;
+use crate::roles::ReloadedConfigReceiver;
 
 /// How often a new scorer polls whether its models are loaded.
 const LOADING_TICK: Duration = Duration::from_millis(10);
@@ -26,7 +26,7 @@ pub(super) async fn wait_for_tokenizers(scorer: &Scorer) {
     let _ = tokio::time::timeout(LOAD_MAX, loaded).await;
 }
 
-pub(super) async fn follow(scorer: Arc<Scorer>, mut reloads: ConfigReloads) {
+pub(super) async fn follow(scorer: Arc<Scorer>, mut reloads: ReloadedConfigReceiver) {
     let findings = Diagnoses::default();
     loop {
         let config = reloads.next().await;

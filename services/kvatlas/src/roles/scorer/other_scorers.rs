@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::{MESSAGE_BYTES_MAX, ScorerAddresses, ScorerChannel};
-use common_server::admin::{Readiness, ReadyGate};
+use common_server::admin::{Readiness, ReadinessConditionHandle};
 use futures::future::join_all;
 use proto_api::ScoreQuery;
 use proto_api::v1::operators_client::OperatorsClient;
@@ -47,16 +47,16 @@ const PROBING_MAX: Duration = Duration::from_secs(5);
 /// All processes find a scorer in DNS within this time after it has become ready.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 
-pub(super) struct ScorerCatchUp {
+pub(super) struct EngineDescriptionCatchUp {
     pub(super) scorer: Arc<Scorer>,
     pub(super) engines: Arc<EngineListReceiver>,
     /// Of `epp.scorers`, which may include this scorer.
     pub(super) addresses: Arc<ScorerAddresses>,
-    pub(super) gate: ReadyGate,
+    pub(super) gate: ReadinessConditionHandle,
     pub(super) readiness: Readiness,
 }
 
-impl ScorerCatchUp {
+impl EngineDescriptionCatchUp {
     /// Never returns, because a dropped gate is not ready.
     pub(super) async fn run(self) {
         self.gate

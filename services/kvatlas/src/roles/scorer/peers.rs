@@ -7,12 +7,13 @@ use std::sync::Arc;
 use common_engine::EngineClient;
 use router_discovery::{KEYS_PATH, PeerSettings};
 use scorer_server::{
-    GatewaySource, PeerGateways, PeerSample, PeerScorerSettings, Scorer, ScorerSource, follow_peer,
+    GatewaySampleSource, PeerGateways, PeerSample, PeerScorerSettings, Scorer, ScorerSampleSource,
+    follow_peer,
 };
 use services_config::Config;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::roles::{ConfigReloads, Process};
+use crate::roles::{Process, ReloadedConfigReceiver};
 
 /// Another cluster, by the way in which its sample is read.
 #[derive(Clone, PartialEq, Eq)]
@@ -46,9 +47,9 @@ impl FollowedPeer {
     async fn follow(self, sample: Arc<PeerSample>) {
         match self {
             Self::Gateways(peer) => {
-                follow_peer(GatewaySource::new(ConfiguredPeer(peer)), &sample).await
+                follow_peer(GatewaySampleSource::new(ConfiguredPeer(peer)), &sample).await
             }
-            Self::Scorers(peer) => follow_peer(ScorerSource::new(peer), &sample).await,
+            Self::Scorers(peer) => follow_peer(ScorerSampleSource::new(peer), &sample).await,
         }
     }
 }
@@ -64,7 +65,11 @@ pub(super) fn spawn(process: &mut Process, scorer: Arc<Scorer>, peers: Vec<Follo
 }
 
 /// Keeps one task for each configured peer.
-async fn follow_peers(scorer: &Scorer, mut peers: Vec<FollowedPeer>, mut reloads: ConfigReloads) {
+async fn follow_peers(
+    scorer: &Scorer,
+    mut peers: Vec<FollowedPeer>,
+    mut reloads: ReloadedConfigReceiver,
+) {
     let samples = scorer.scoring().peers();
     let mut tasks: Vec<(FollowedPeer, AbortOnDropHandle<()>)> = Vec::new();
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indexer_ingest::{FindingKind, FindingText, IngestorHandle};
 use ipnet::IpNet;
-use router_discovery::{AnnouncedEngines, Announcement, PoolControl};
+use router_discovery::{AnnouncedEngines, ConnectedEventPublisher, PoolControl};
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,13 +38,13 @@ pub(super) async fn follow(
     }
 }
 
-async fn announcements(ingestor: &IngestorHandle) -> Vec<Announcement> {
+async fn announcements(ingestor: &IngestorHandle) -> Vec<ConnectedEventPublisher> {
     ingestor
         .publishers()
         .await
         .into_iter()
         .filter(|view| view.connections > 0)
-        .map(|view| Announcement {
+        .map(|view| ConnectedEventPublisher {
             publisher: view.publisher.to_string(),
             address: view.publisher.endpoint.address().to_owned(),
             named_by: view.named_by,

@@ -16,7 +16,7 @@ use tonic::Streaming;
 
 use super::traffic::ServedCompletion;
 use crate::gateway::lock;
-use crate::quantiles::Quantiles;
+use crate::quantiles::SortedSamples;
 
 const HEARTBEAT: Duration = Duration::from_millis(250);
 
@@ -64,14 +64,14 @@ impl UpdateListener {
 
     /// Seconds from a client's sending to the news. They include the gateway's whole decision. Requests
     /// are recognised by their lengths, which without a trace repeat only after a hundred others.
-    pub(super) fn delays(&self, served: &[ServedCompletion]) -> Quantiles {
+    pub(super) fn delays(&self, served: &[ServedCompletion]) -> SortedSamples {
         let heard = lock(&self.heard);
         let delay = |request: &ServedCompletion| {
             let times = heard.get(&request.prompt_tokens)?;
             let heard_at = times.get(times.partition_point(|time| *time < request.sent_at))?;
             Some((*heard_at - request.sent_at).as_secs_f64())
         };
-        Quantiles::of(served.iter().filter_map(delay).collect())
+        SortedSamples::of(served.iter().filter_map(delay).collect())
     }
 }
 

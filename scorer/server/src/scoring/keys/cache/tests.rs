@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 use proto_model::engine::HashRules;
-use proto_model::{Coverage, Extras, Profile, PromptContext, engine_keys};
+use proto_model::{Coverage, Extras, Profile, PromptExtrasRef, engine_keys};
 
 use super::*;
 
@@ -20,7 +20,13 @@ fn space(model: &str, block_size: u32) -> KeySpace {
 
 fn plain(space: &KeySpace, hasher: &EngineHasher, tokens: &[TokenId]) -> Vec<BlockKey> {
     let mut keys = Vec::new();
-    let coverage = engine_keys(space, hasher, tokens, &PromptContext::default(), &mut keys);
+    let coverage = engine_keys(
+        space,
+        hasher,
+        tokens,
+        &PromptExtrasRef::default(),
+        &mut keys,
+    );
     assert_eq!(coverage, Coverage::Complete);
     keys
 }
