@@ -350,13 +350,13 @@ pub(crate) fn check_port(
 }
 
 /// The new engine may have other settings. Findings that still apply return with its next event.
+/// `OtherHashes` lowers the trust, so only a matching block clears it.
 fn clear_findings_of_past_engine(subject: &str, context: &SharedTranslatorResources) {
     for kind in [
         FindingKind::Unreadable,
         FindingKind::Lost,
         FindingKind::BlockSize,
         FindingKind::HashMismatch,
-        FindingKind::OtherHashes,
         FindingKind::HashesDiffer,
         FindingKind::EngineTooOld,
     ] {
