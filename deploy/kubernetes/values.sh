@@ -98,6 +98,7 @@ for size in small replicated; do
     $'[{port: grpc-sgl-router}]\n    from: [{"podSelector":{"matchLabels":{"app":"sgl-router"}}}]'
 done
 sgl_router sglRouter.clients=null "list the router's pods in sglRouter.clients"
+sgl_router 'sglRouter.clients[0].podSelector.app=sgl-router' matchExpressions
 sgl_router networkPolicy.enabled=false 'keep networkPolicy.enabled=true'
 sgl_router 'models[0].profile=content' 'needs this entry in models'
 divided() { VALUES=../chart/examples/several-stores.yaml gives "$@"; }

@@ -1,6 +1,7 @@
 package kvatlas
 
 import (
+	"bytes"
 	"context"
 	"crypto/x509"
 	"errors"
@@ -13,6 +14,9 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 )
+
+// Editors on Windows may put this at the start of a file.
+const byteOrderMark = "\ufeff"
 
 func newTransportCredentials(config Config) (credentials.TransportCredentials, error) {
 	switch {
@@ -47,7 +51,7 @@ func (r reloadingTLS) Clone() credentials.TransportCredentials {
 
 func parseCertificates(content []byte) (*x509.CertPool, error) {
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(content) {
+	if !roots.AppendCertsFromPEM(bytes.TrimPrefix(content, []byte(byteOrderMark))) {
 		return nil, errors.New("found no certificate; expected PEM with BEGIN CERTIFICATE")
 	}
 	return roots, nil
@@ -65,10 +69,9 @@ func (t tokenCredentials) GetRequestMetadata(context.Context, ...string) (map[st
 func (t tokenCredentials) RequireTransportSecurity() bool { return t.needsTLS }
 
 func parseToken(content []byte) (string, error) {
-	const byteOrderMark = "\ufeff"
 	token := strings.TrimSpace(strings.TrimPrefix(string(content), byteOrderMark))
-	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return "", errors.New("found no token; expected one line of ASCII")
+	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return "", errors.New("found no token; expected one line of ASCII without spaces, and without \"Bearer\"")
 	}
 	return token, nil
 }

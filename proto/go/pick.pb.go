@@ -110,7 +110,7 @@ type PickRequest struct {
 	// Higher goes first. Below 0 the request is refused while all engines are saturated.
 	// Absent: that of the model.
 	Priority *int32 `protobuf:"zigzag32,13,opt,name=priority,proto3,oneof" json:"priority,omitempty"`
-	// Whose turn and limit the request uses in flow control. At most 512 bytes.
+	// The tenant whose fair share and limit the request uses in flow control. At most 512 bytes.
 	Tenant string `protobuf:"bytes,14,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The ticket expires this long after the answer or its last report. 0: 60,000. At most 3,600,000.
 	TtlMs uint32 `protobuf:"varint,15,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
@@ -392,8 +392,8 @@ type PickResponse struct {
 	Ticket    string                 `protobuf:"bytes,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// The choice, then up to two fallbacks.
 	Endpoints []*PickedEndpoint `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`
-	// Why the first is the first: `prefix`, `load`, `spill`, `only`, or `batch` for a request that
-	// follows an equal one.
+	// Why the first endpoint was chosen: `prefix`, `load`, `spill` (another has more of the prompt
+	// cached, but costs more), `only`, or `batch` for a request that follows an equal one.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// How the prompt was compared: `tracking`, `estimated`, `load` or `fallback`.
 	Mode string `protobuf:"bytes,5,opt,name=mode,proto3" json:"mode,omitempty"`
@@ -531,13 +531,14 @@ func (x *PickResponse) GetPrefill() *PickPrefill {
 	return nil
 }
 
+// The prefill engine, for disaggregated prefill with SGLang.
 type PickPrefill struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `ip:port` of the prefill engine.
 	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
 	// Its base URL, without `/v1`.
 	Url string `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
-	// Members of both requests' bodies. A room serves one try, and is below 2^53.
+	// JSON fields to set in both requests' bodies. A room serves one try, and is below 2^53.
 	BootstrapHost string `protobuf:"bytes,3,opt,name=bootstrap_host,json=bootstrapHost,proto3" json:"bootstrap_host,omitempty"`
 	BootstrapPort uint32 `protobuf:"varint,4,opt,name=bootstrap_port,json=bootstrapPort,proto3" json:"bootstrap_port,omitempty"`
 	BootstrapRoom uint64 `protobuf:"varint,5,opt,name=bootstrap_room,json=bootstrapRoom,proto3" json:"bootstrap_room,omitempty"`
@@ -620,6 +621,7 @@ func (x *PickPrefill) GetRank() uint32 {
 	return 0
 }
 
+// The engine from which the chosen one is to fetch a cached prefix by KV transfer.
 type PickSource struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `ip:port` of the engine that has the prefix.

@@ -28,13 +28,15 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type PickerClient interface {
-	// The request counts as in flight at the first endpoint until its ticket ends.
+	// Chooses the engine for one request. The request counts as in flight there until its end is
+	// reported or its ticket expires.
 	Pick(ctx context.Context, in *PickRequest, opts ...grpc.CallOption) (*PickResponse, error)
 	// Places requests together: equal prompts go to one engine, and long ones are placed first.
 	// Equal prompts are divided if they are more than 16 and more than an engine's share of the batch.
 	// An invalid request fails the call. What is not placed within 10 s gets `deadline_exceeded`.
 	PickBatch(ctx context.Context, in *PickBatchRequest, opts ...grpc.CallOption) (*PickBatchResponse, error)
-	// Says what became of requests. A report on another picker's ticket is passed on to that picker.
+	// Reports the progress of requests. A report on another picker's ticket is passed on to that
+	// picker.
 	Report(ctx context.Context, in *PickReportRequest, opts ...grpc.CallOption) (*PickReportResponse, error)
 }
 
@@ -80,13 +82,15 @@ func (c *pickerClient) Report(ctx context.Context, in *PickReportRequest, opts .
 // All implementations must embed UnimplementedPickerServer
 // for forward compatibility
 type PickerServer interface {
-	// The request counts as in flight at the first endpoint until its ticket ends.
+	// Chooses the engine for one request. The request counts as in flight there until its end is
+	// reported or its ticket expires.
 	Pick(context.Context, *PickRequest) (*PickResponse, error)
 	// Places requests together: equal prompts go to one engine, and long ones are placed first.
 	// Equal prompts are divided if they are more than 16 and more than an engine's share of the batch.
 	// An invalid request fails the call. What is not placed within 10 s gets `deadline_exceeded`.
 	PickBatch(context.Context, *PickBatchRequest) (*PickBatchResponse, error)
-	// Says what became of requests. A report on another picker's ticket is passed on to that picker.
+	// Reports the progress of requests. A report on another picker's ticket is passed on to that
+	// picker.
 	Report(context.Context, *PickReportRequest) (*PickReportResponse, error)
 	mustEmbedUnimplementedPickerServer()
 }

@@ -597,7 +597,7 @@ func (x *SharedReadings) GetReadings() []byte {
 	return nil
 }
 
-// Why a request went where it went. Never a prompt.
+// The record of one routing decision and its reasons. It never contains the prompt.
 type Decision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Different for each decision of any picker. A decision that is reported again replaces
@@ -649,7 +649,8 @@ type Decision struct {
 	// `id-` and a fingerprint of the client's id for the conversation, or `prompt-` and a
 	// fingerprint of the prompt's beginning. Never the id.
 	Conversation *string `protobuf:"bytes,24,opt,name=conversation,proto3,oneof" json:"conversation,omitempty"`
-	// Hashes of the prompt, 20 bytes for each mark. Scorers drop them once they have compared them.
+	// Hashes at positions in the prompt, 20 bytes for each, which show where it differs from earlier
+	// ones. Scorers drop them once they have compared them.
 	Marks []byte `protobuf:"bytes,30,opt,name=marks,proto3" json:"marks,omitempty"`
 	// Set by the scorer when the request has ended.
 	Causes *Causes `protobuf:"bytes,31,opt,name=causes,proto3" json:"causes,omitempty"`
@@ -1390,7 +1391,7 @@ func (x *ConsideredEndpoint) GetPeer() *ConsideredPeer {
 type ConsideredPeer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The part of `wait` that is the way there and back.
+	// The part of `wait` that is the network's round trip.
 	Delay         float32 `protobuf:"fixed32,2,opt,name=delay,proto3" json:"delay,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

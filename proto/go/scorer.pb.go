@@ -132,21 +132,23 @@ const (
 	TrustReason_TRUST_REASON_UNKNOWN_GROUP TrustReason = 7
 	// The engine has not announced a KV-cache group that other engines of its model have.
 	TrustReason_TRUST_REASON_MISSING_GROUP TrustReason = 8
-	// Events were missed, and the store's format cannot recover from that.
+	// Blocks from before KVAtlas joined the engine are missing, and are not learned, because
+	// the setting store.keep_format holds the store at an old version.
 	TrustReason_TRUST_REASON_MISSED_EVENTS TrustReason = 9
 	// A hit also needs a Mamba state or a sliding window, which SGLang's events do not name. The
 	// listed blocks exist. Unless `learning` is under way, the engine reuses no more than them.
 	TrustReason_TRUST_REASON_UPPER_BOUND TrustReason = 10
 	// Events were missed, and the index is learning the engine's cache.
 	TrustReason_TRUST_REASON_LEARNING TrustReason = 11
-	// The engine also reuses parts of blocks or windows that the index cannot place.
+	// The match may be too short. The engine of a hybrid model also reuses partial blocks and
+	// sliding windows, and the index does not know all their positions.
 	TrustReason_TRUST_REASON_WHOLE_BLOCKS TrustReason = 12
 	// Events were missed, and the index has recovered.
 	TrustReason_TRUST_REASON_LEARNED TrustReason = 13
 	// No message was lost, but the index lists more blocks than fit into the engine's cache.
 	TrustReason_TRUST_REASON_TOO_MANY_BLOCKS TrustReason = 14
 	// The engine's own counters show caching that no event has reported. The trust is
-	// TRUST_SUSPECT until its next event, and then TRUST_PARTIAL until it restarts.
+	// TRUST_SUSPECT until it restarts, or TRUST_PARTIAL if it publishes again in time.
 	TrustReason_TRUST_REASON_UNREPORTED_BLOCKS TrustReason = 15
 	// The model has the profile `engine`, and its settings do not reproduce the engine's hashes. Only
 	// a query by `keys` finds the engine's blocks.
@@ -227,13 +229,13 @@ func (TrustReason) EnumDescriptor() ([]byte, []int) {
 type LearningPhase int32
 
 const (
-	// No event was missed, or the store keeps a format that cannot recover.
+	// No event was missed, or the setting store.keep_format has turned learning off.
 	LearningPhase_LEARNING_PHASE_UNSPECIFIED LearningPhase = 0
 	// Blocks may be missing, and listed ones may be gone.
 	LearningPhase_LEARNING_PHASE_CHECKING LearningPhase = 1
 	// Listed blocks exist, and others may be missing.
 	LearningPhase_LEARNING_PHASE_LINKING LearningPhase = 2
-	// The engine has replaced its cache, and every block that it has used meanwhile is listed.
+	// New blocks have filled the engine's whole cache, and every block used meanwhile is listed.
 	// An engine with an offload tier or a hybrid model stays in LEARNING_PHASE_LINKING.
 	LearningPhase_LEARNING_PHASE_DONE LearningPhase = 3
 )
@@ -661,7 +663,7 @@ type ScoreRequest struct {
 	Items []*MediaItem `protobuf:"bytes,10,rep,name=items,proto3" json:"items,omitempty"`
 	// How much each cache tier counts in `score`. Absent: the scorer's configured weights.
 	Weights *MediumWeights `protobuf:"bytes,12,opt,name=weights,proto3,oneof" json:"weights,omitempty"`
-	// Cuts `endpoints` off after this many rows, also if they are candidates. 0: 16384, the maximum.
+	// Cuts `endpoints` off after this many results, also if they are candidates. 0: 16384, the maximum.
 	Limit uint32 `protobuf:"varint,13,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Makes `best_holders` break ties the same way in every call. 0: ties are broken at random.
 	Seed uint64 `protobuf:"varint,24,opt,name=seed,proto3" json:"seed,omitempty"`
@@ -1036,7 +1038,7 @@ type ScoreResponse struct {
 	Stores []*StoreStanding `protobuf:"bytes,14,rep,name=stores,proto3" json:"stores,omitempty"`
 	// The other clusters that seem to hold some of the prompt, best first, whatever the candidates.
 	// `cluster` is the peer's name and `address` its URL. The scorer knows only a sample of a peer's
-	// keys and not their cache tiers, so the trust is ESTIMATED. A lost peer keeps its row for a
+	// keys and not their cache tiers, so the trust is ESTIMATED. A lost peer keeps its result for a
 	// minute, with `unheard_ms`.
 	Peers []*EndpointScore `protobuf:"bytes,22,rep,name=peers,proto3" json:"peers,omitempty"`
 	// Tells a peer without a match from one that is lost. Lists every peer, in the configured order.
@@ -1281,7 +1283,7 @@ func (x *ScoreResponse) GetTrace() *PrefixTrace {
 	return nil
 }
 
-// What one endpoint holds of the prompt. An engine with data parallelism has a row for each rank.
+// What one endpoint holds of the prompt. An engine with data parallelism has a result for each rank.
 type EndpointScore struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the endpoint's cluster. Two clusters may use the same address.
@@ -1306,7 +1308,7 @@ type EndpointScore struct {
 	// LEARNING_PHASE_DONE.
 	Learning LearningPhase `protobuf:"varint,17,opt,name=learning,proto3,enum=kvatlas.v1.LearningPhase" json:"learning,omitempty"`
 	// For how many milliseconds no ingestor has been receiving the endpoint's KV events; 0 while one
-	// is. The row is then that old, and its trust is at most TRUST_SUSPECT.
+	// is. The result is then that old, and its trust is at most TRUST_SUSPECT.
 	UnheardMs uint64 `protobuf:"varint,16,opt,name=unheard_ms,json=unheardMs,proto3" json:"unheard_ms,omitempty"`
 	// Reusable tokens, weighted by cache tier, divided by the prompt's tokens: 0 to 1.
 	Score float64 `protobuf:"fixed64,8,opt,name=score,proto3" json:"score,omitempty"`
@@ -2390,6 +2392,7 @@ type PrefixTrace struct {
 	// The tokens after both prefixes, in blocks that the scorer does not remember.
 	UnseenTokens uint32 `protobuf:"varint,6,opt,name=unseen_tokens,json=unseenTokens,proto3" json:"unseen_tokens,omitempty"`
 	// For this long, the scorer has seen the removal of every block that has left the index.
+	// An older eviction may have gone unnoticed.
 	IntactMs uint32 `protobuf:"varint,7,opt,name=intact_ms,json=intactMs,proto3" json:"intact_ms,omitempty"`
 	// The scorer remembers only a sample of old blocks. Of those that are older than n of these
 	// ascending ages, it remembers at least one in 2^(n-1), on average. With 1000, 5000 and 9000,
