@@ -13,7 +13,7 @@ use anyhow::Result;
 use common_server::diagnosis::{Diagnosis, Level};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
-    AnswerScope, ClusterDiagnosticSnapshot, FindingsAnswer, FleetLearningProgress, IndexCoverage,
+    AnswerScope, ClusterDiagnosticSnapshot, EngineCoverage, FindingsAnswer, FleetLearningProgress,
     IndexSummary, ListedProcess, SILENT_AFTER_S, TrustSummary, examine, examine_scorer,
 };
 
@@ -125,7 +125,7 @@ async fn collect(args: &DoctorArgs, answer: Option<FindingsAnswer>) -> Result<Fi
 
     if let Some((endpoints, _)) = &evidence.index {
         let pool = args.ask.fetch_pool().await;
-        evidence.coverage = IndexCoverage::of(endpoints, &evidence.ingestors, pool.as_ref());
+        evidence.coverage = EngineCoverage::of(endpoints, &evidence.ingestors, pool.as_ref());
     }
 
     // Without any ingestor's report, an idle engine cannot be told from one that has gone.

@@ -55,7 +55,7 @@ async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
         if sequence % 200 == 50 {
             let late = connect(small(&server)).await;
             let mut reader = reader_of(&late);
-            reader.follow(&late, revision).await;
+            reader.follow(&*late, revision).await;
             assert_eq!(reader.complete_snapshots, 1, "one is enough");
         }
 
@@ -67,10 +67,10 @@ async fn checkpoints_under_load_lose_no_blocks_and_leak_no_keys() {
         sequence += 1;
     };
 
-    early.follow(&store, last).await;
+    early.follow(&*store, last).await;
     let late = connect(small(&server)).await;
     let mut reader = reader_of(&late);
-    reader.follow(&late, last).await;
+    reader.follow(&*late, last).await;
     assert_eq!(reader.replica, early.replica);
     assert_eq!(reader.replica.holders(), early.replica.holders());
     assert_eq!(reader.replica.key_count_of(&publisher(3, 0)), 40);
@@ -143,12 +143,12 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
     let server = Server::start().await;
     let (store, engine) = (connect(small(&server)).await, publisher(1, 0));
     let first = append(&store, &one(&engine, 0)).await;
-    reader_of(&store).follow(&store, first.revision).await;
+    reader_of(&store).follow(&*store, first.revision).await;
     let proxy = Proxy::to(server.address()).await;
     let address = proxy.address();
     let cut_off = connect(options(Topology::Standalone { address })).await;
     let mut reader = reader_of(&cut_off);
-    reader.follow(&cut_off, first.revision).await;
+    reader.follow(&*cut_off, first.revision).await;
 
     proxy.swallow_answers();
     let large = batch(vec![events(&engine, vec![message(1, 2_000)])]);
@@ -162,7 +162,7 @@ async fn a_follower_catches_up_with_an_idle_store_whose_stream_a_checkpoint_empt
         .ask::<u64>(&["CLIENT", "KILL", "TYPE", "normal"])
         .await;
 
-    reader.follow(&cut_off, last).await;
+    reader.follow(&*cut_off, last).await;
     assert_eq!(reader.replica.key_count_of(&engine), 2_001);
 }
 
@@ -207,7 +207,7 @@ async fn full_stream_refuses_appends_until_a_checkpoint() {
     assert_eq!(next.outcomes[0].applied, 1);
 
     let mut reader = reader_of(&store);
-    reader.follow(&store, next.revision).await;
+    reader.follow(&*store, next.revision).await;
     let blocks = usize::try_from(100 * (sequence + 1)).expect("few");
     assert_eq!(reader.replica.key_count_of(&engine), blocks);
 }
@@ -220,7 +220,7 @@ async fn checkpoints_after_redis_rollback_match_the_restored_data() {
     let store = connect(small(&server)).await;
     let (engine, mut reader) = (publisher(1, 0), reader_of(&store));
     let first = append(&store, &one(&engine, 0)).await;
-    reader.follow(&store, first.revision).await;
+    reader.follow(&*store, first.revision).await;
 
     server.ask::<()>(&["SAVE"]).await;
     let ended = server.store().await;
@@ -242,10 +242,10 @@ async fn checkpoints_after_redis_rollback_match_the_restored_data() {
     }
     until(&server, "cp", |number| number > 0).await;
 
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
     let late = connect(small(&server)).await;
     let mut fresh = reader_of(&late);
-    fresh.follow(&late, last).await;
+    fresh.follow(&*late, last).await;
     assert_eq!(fresh.replica, reader.replica);
     assert_eq!(fresh.replica.holders(), reader.replica.holders());
     assert_eq!(fresh.replica.key_count_of(&engine), 1 + 99 * 50);
@@ -261,7 +261,7 @@ async fn missing_checkpoint_piece_fails_the_load() {
     for sequence in 0..60 {
         let next = batch(vec![events(&engine, vec![message(sequence, 50)])]);
         let revision = append(&store, &next).await.revision;
-        reader.follow(&store, revision).await;
+        reader.follow(&*store, revision).await;
     }
     until(&server, "cp", |number| number > 0).await;
     drop((reader, store));

@@ -77,7 +77,7 @@ async fn cluster_keeps_all_keys_of_a_prefix_on_one_node() {
             let store = connect(options).await;
             let appended = append(&store, &one(&engine, 0)).await;
             let mut reader = reader_of(&store);
-            reader.follow(&store, appended.revision).await;
+            reader.follow(&*store, appended.revision).await;
             assert_eq!(reader.replica.key_count_of(&engine), 1);
         }
     }

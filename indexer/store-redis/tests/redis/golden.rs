@@ -45,7 +45,7 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         assert_eq!((held, fingerprint.is_some()), (60, format >= 3));
 
         let mut reader = reader_of(&store);
-        reader.follow(&store, last).await;
+        reader.follow(&*store, last).await;
         let expected: &[u64] = if format >= 4 { &[2, 3] } else { &[] };
         let drained: Vec<u64> = reader.replica.drains().map(|drain| drain.id.0).collect();
         assert_eq!(drained, expected, "format {format}");
@@ -91,7 +91,7 @@ async fn write_newest_format() {
     for sequence in 0..6 {
         let command = events(&publisher(1, 0), vec![message(sequence, 10)]);
         let revision = append(&store, &batch(vec![command])).await.revision;
-        reader.follow(&store, revision).await;
+        reader.follow(&*store, revision).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 

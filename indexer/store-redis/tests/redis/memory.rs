@@ -44,7 +44,7 @@ async fn publish(store: &RedisStore, sequences: Range<u64>, period: u64) -> Revi
 async fn blocks_at(server: &Server, revision: Revision) -> u64 {
     let store = connect(default_limit(server)).await;
     let mut reader = reader_of(&store);
-    reader.follow(&store, revision).await;
+    reader.follow(&*store, revision).await;
     reader.replica.key_count_of(&publisher(1, 0)) as u64
 }
 
@@ -118,7 +118,7 @@ async fn default_block_limit_follows_maxmemory_but_leaves_room_above_the_index()
     let server = Server::start().await;
     let store = connect(default_limit(&server)).await;
     let last = publish(&store, 0..40, 100).await;
-    reader_of(&store).follow(&store, last).await;
+    reader_of(&store).follow(&*store, last).await;
 
     for (maxmemory, expected) in [
         ("10mb", 100_000..100_001),
@@ -139,7 +139,7 @@ async fn default_block_limit_falls_at_once_when_redis_restarts_with_less_memory(
     settings.registration = 2 * PATIENCE;
     let store = connect(settings).await;
     let last = publish(&store, 0..1, 100).await;
-    reader_of(&store).follow(&store, last).await;
+    reader_of(&store).follow(&*store, last).await;
     limit_within(&server, 1_000_000..u64::MAX).await;
 
     server.ask::<()>(&["SAVE"]).await;

@@ -28,11 +28,11 @@ pub(crate) async fn expect_failover(
     let mut reader = reader_of(&store);
     append(&store, &one(&engine, 0)).await;
     replica.until(&["INFO"], "keys=4").await;
-    reader.until_held(&store, &engine, 1).await;
+    reader.until_held(&*store, &engine, 1).await;
     fail_over().await;
     let next = append(&store, &one(&engine, 1)).await;
     assert_eq!(next.outcomes[0].gap, None);
-    reader.until_held(&store, &engine, 2).await;
+    reader.until_held(&*store, &engine, 2).await;
     let revision: u64 = replica.ask(&["HGET", "{test}:meta", "revision"]).await;
     assert_eq!(revision, next.revision.0);
 }

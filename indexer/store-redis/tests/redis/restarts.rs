@@ -23,7 +23,7 @@ async fn redis_restart_without_persistence_empties_the_index() {
     for sequence in 1..10 {
         last = append(&store, &one(&engine, sequence)).await.revision;
     }
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
     assert_eq!(reader.replica.key_count_of(&engine), 10);
 
     server.start_again().await;
@@ -38,7 +38,7 @@ async fn redis_restart_without_persistence_empties_the_index() {
     );
     assert!(lost.revision > last);
 
-    reader.follow(&store, lost.revision).await;
+    reader.follow(&*store, lost.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 0);
     assert_eq!(reader.replica.cursor(&engine), None);
     assert_eq!(reader.complete_snapshots, 2);
@@ -51,13 +51,13 @@ async fn flushall_empties_the_index() {
     let (store, engine) = (server.store().await, publisher(1, 0));
     let mut reader = reader_of(&store);
     let last = append(&store, &one(&engine, 0)).await.revision;
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
 
     server.ask::<()>(&["FLUSHALL"]).await;
     let next = append(&store, &one(&engine, 1)).await;
 
     assert!(next.outcomes[0].gap.is_some());
-    reader.follow(&store, next.revision).await;
+    reader.follow(&*store, next.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 0);
 }
 
@@ -80,7 +80,7 @@ async fn redis_rollback_reports_a_gap_that_a_replay_fills() {
     }
     drop(ended);
     let last = last.expect("appended");
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
 
     server.start_again().await;
     let gap = append(&store, &one(&engine, 10)).await;
@@ -92,13 +92,13 @@ async fn redis_rollback_reports_a_gap_that_a_replay_fills() {
         })
     );
     assert!(gap.revision > last);
-    reader.follow(&store, gap.revision).await;
+    reader.follow(&*store, gap.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 5);
 
     for sequence in 5..11 {
         let again = append(&store, &one(&engine, sequence)).await;
         assert_eq!(again.outcomes[0].applied, 1);
-        reader.follow(&store, again.revision).await;
+        reader.follow(&*store, again.revision).await;
     }
     assert_eq!(reader.replica.key_count_of(&engine), 11);
     let trust = reader.replica.cursor(&engine).map(|cursor| cursor.trust);
@@ -145,17 +145,17 @@ async fn revalidation_lost_by_redis_is_repeated() {
     server.ask::<()>(&["SAVE"]).await;
     append(&store, &outage.gap).await;
     let answered = append(&store, &outage.answers[0]).await;
-    reader.follow(&store, answered.revision).await;
+    reader.follow(&*store, answered.revision).await;
     assert_eq!(reader.replica.asked(), [22]);
 
     server.start_again().await;
     let resumed = append(&store, &batch(Vec::new())).await;
-    reader.follow(&store, resumed.revision).await;
+    reader.follow(&*store, resumed.revision).await;
     assert_eq!(reader.replica.asked(), [3, 22]);
 
     for batch in outage.answers.iter().chain([&outage.turnover]) {
         let revision = append(&store, batch).await.revision;
-        reader.follow(&store, revision).await;
+        reader.follow(&*store, revision).await;
     }
     let cursor = reader
         .replica
@@ -178,13 +178,13 @@ async fn redis_restart_with_aof_keeps_the_index() {
     server.start_again().await;
     let next = append(&store, &one(&engine, 10)).await;
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
-    reader.follow(&store, next.revision).await;
+    reader.follow(&*store, next.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 11);
 
     // And so for a process that comes only now.
     let late = server.store().await;
     let mut fresh = reader_of(&late);
-    fresh.follow(&late, next.revision).await;
+    fresh.follow(&*late, next.revision).await;
     assert_eq!(fresh.replica, reader.replica);
     assert_eq!(fresh.replica.holders(), reader.replica.holders());
     assert_eq!(fresh.at, Some(next.revision));
@@ -200,7 +200,7 @@ async fn redis_outage_fails_appends_and_watches_until_it_ends() {
     let (store, engine) = (connect(options).await, publisher(1, 0));
     let mut reader = reader_of(&store);
     let first = append(&store, &one(&engine, 0)).await;
-    reader.follow(&store, first.revision).await;
+    reader.follow(&*store, first.revision).await;
 
     server.kill();
     let error = store.append(&one(&engine, 1)).await.expect_err("no Redis");
@@ -217,7 +217,7 @@ async fn redis_outage_fails_appends_and_watches_until_it_ends() {
 
     server.start_again().await;
     let second = append(&store, &one(&engine, 1)).await;
-    reader.resume(&store);
-    reader.follow(&store, second.revision).await;
+    reader.resume(&*store);
+    reader.follow(&*store, second.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 2);
 }

@@ -120,7 +120,7 @@ async fn failover_to_up_to_date_replica_loses_nothing() {
     for sequence in 1..10 {
         last = append(&store, &one(&engine, sequence)).await.revision;
     }
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
 
     master.kill();
     // No replica is left to acknowledge commits.
@@ -131,7 +131,7 @@ async fn failover_to_up_to_date_replica_loses_nothing() {
     let next = append(&after, &one(&engine, 10)).await;
     assert_eq!((next.outcomes[0].applied, next.outcomes[0].gap), (1, None));
     assert!(next.revision.0 > last.0 + 1, "a new epoch began");
-    reader.follow(&store, next.revision).await;
+    reader.follow(&*store, next.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 11);
 }
 
@@ -163,7 +163,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
         last = Some(append(&store, &one(&engine, sequence)).await.revision);
     }
     let last = last.expect("appended");
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
     assert_eq!(reader.replica.key_count_of(&engine), 10);
 
     master.kill();
@@ -171,7 +171,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
     // Another writer does not have the lost batches.
     store.close();
     let store = until_connected(sentinel.options()).await;
-    reader.resume(&store);
+    reader.resume(&*store);
 
     let gap = append(&store, &one(&engine, 10)).await;
     let expected = gap.outcomes[0].gap.map(|gap| gap.expected);
@@ -184,7 +184,7 @@ async fn failover_to_lagging_replica_is_repaired_by_replay() {
     for sequence in expected..11 {
         end = append(&store, &one(&engine, sequence)).await.revision;
     }
-    reader.follow(&store, end).await;
+    reader.follow(&*store, end).await;
     assert_eq!(reader.replica.key_count_of(&engine), 11);
 }
 
@@ -263,11 +263,11 @@ async fn idle_writer_resends_unreplicated_batches_after_failover() {
 
     sentinel.fail_over_to(&replica).await;
     let direct = replica.store().await;
-    reader_of(&direct).until_held(&direct, &engine, 10).await;
+    reader_of(&direct).until_held(&*direct, &engine, 10).await;
 
     let next = append(&store, &one(&engine, 10)).await;
     let mut reader = reader_of(&store);
-    reader.follow(&store, next.revision).await;
+    reader.follow(&*store, next.revision).await;
     let trust = reader.replica.cursor(&engine).map(|cursor| cursor.trust);
     assert_eq!(
         (reader.replica.key_count_of(&engine), trust),
@@ -291,7 +291,7 @@ async fn master_is_trusted_without_sentinels_until_it_loses_a_replica() {
 
     sentinel.process.signal("STOP");
     append(&store, &one(&engine, 0)).await;
-    reader.until_held(&store, &engine, 1).await;
+    reader.until_held(&*store, &engine, 1).await;
     // Heartbeats, for longer than a Sentinel's answer counts.
     for _ in 0..60 {
         reader.step().await.expect("a heartbeat");

@@ -65,10 +65,10 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
         assert_eq!(reader.replica.key_count_of(&engine), 1);
 
         server.ask::<()>(&["CONFIG", "SET", setting, "0"]).await;
-        reader.resume(&store);
+        reader.resume(&*store);
         while reader.step().await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            reader.resume(&store);
+            reader.resume(&*store);
         }
     }
 
@@ -134,7 +134,7 @@ async fn documented_acl_is_sufficient() {
     for sequence in 0..200 {
         let next = batch(vec![events(&engine, vec![message(sequence, 4)])]);
         let revision = append(&store, &next).await.revision;
-        reader.follow(&store, revision).await;
+        reader.follow(&*store, revision).await;
         if sequence == 99 {
             written(1).await;
         }

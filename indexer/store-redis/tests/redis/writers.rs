@@ -53,7 +53,7 @@ async fn two_writers_of_one_stream_apply_each_message_once() {
 
     let store = server.store().await;
     let mut reader = reader_of(&store);
-    reader.follow(&store, last).await;
+    reader.follow(&*store, last).await;
     assert_eq!(reader.replica.key_count_of(&publisher(2, 0)), 200);
 }
 
@@ -91,7 +91,7 @@ async fn a_commit_whose_answer_is_lost_is_a_duplicate_when_repeated() {
     );
 
     let mut reader = reader_of(&store);
-    reader.follow(&store, again.revision).await;
+    reader.follow(&*store, again.revision).await;
     assert_eq!(reader.replica.key_count_of(&engine), 1_001);
 }
 
@@ -139,7 +139,7 @@ async fn the_limit_on_publishers_holds_for_all_writers_together() {
     let taken = append(&store, &one(&publisher(9, 0), 0)).await;
     assert_eq!(taken.outcomes[0].refused, None);
     let mut reader = reader_of(&store);
-    reader.follow(&store, taken.revision).await;
+    reader.follow(&*store, taken.revision).await;
     assert_eq!(reader.replica.key_count_of(&publisher(9, 0)), 1);
     assert_eq!(reader.replica.cursor(&publisher(0, 0)), None);
 }
@@ -167,7 +167,7 @@ async fn removing_a_rank_keeps_the_other_ranks() {
     assert_eq!(next.outcomes[0].applied, 1);
 
     let mut reader = reader_of(&other);
-    reader.follow(&other, next.revision).await;
+    reader.follow(&*other, next.revision).await;
     let held = [0, 1, 2].map(|rank| reader.replica.key_count_of(&publisher(1, rank)));
     assert_eq!(held, [1, 0, 2]);
 }
@@ -179,7 +179,7 @@ async fn closed_store_refuses_appends_and_ends_watches() {
     let store = server.store().await;
     let appended = append(&store, &one(&publisher(1, 0), 0)).await;
     let mut reader = reader_of(&store);
-    reader.follow(&store, appended.revision).await;
+    reader.follow(&*store, appended.revision).await;
 
     Arc::clone(&store).close();
 
