@@ -31,6 +31,10 @@ impl MisplacedInputError {
                 "a list",
                 r#"send OpenAI's messages in `chat` as {"messages": [...]}, or token ids in `tokens`"#,
             ),
+            b'"' => (
+                "a string",
+                "send the body as an object, or a plain prompt in `text`",
+            ),
             _ => ("no JSON object", "send a plain prompt in `text`"),
         };
         Some(Self {
