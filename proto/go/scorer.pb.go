@@ -2394,9 +2394,9 @@ type PrefixTrace struct {
 	// For this long, the scorer has seen the removal of every block that has left the index.
 	// An older eviction may have gone unnoticed.
 	IntactMs uint32 `protobuf:"varint,7,opt,name=intact_ms,json=intactMs,proto3" json:"intact_ms,omitempty"`
-	// The scorer remembers only a sample of old blocks. Of those that are older than n of these
-	// ascending ages, it remembers at least one in 2^(n-1), on average. With 1000, 5000 and 9000,
-	// that is half of the blocks from 6 seconds ago.
+	// The ages at which the scorer thins out its memory of past blocks, ascending. It remembers all
+	// blocks up to the second age, and half as many after each age from there on. With 1000, 5000
+	// and 9000, it remembers at least half of the blocks from 6 seconds ago, on average.
 	WindowAgesMs  []uint32             `protobuf:"varint,8,rep,packed,name=window_ages_ms,json=windowAgesMs,proto3" json:"window_ages_ms,omitempty"`
 	Obstacle      PrefixTrace_Obstacle `protobuf:"varint,9,opt,name=obstacle,proto3,enum=kvatlas.v1.PrefixTrace_Obstacle" json:"obstacle,omitempty"`
 	unknownFields protoimpl.UnknownFields

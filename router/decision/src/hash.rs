@@ -29,7 +29,7 @@ pub(crate) struct RequirementsHash(pub(crate) u64);
 
 /// Equal for all tries of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct RequestHash(pub(crate) u64);
+pub(crate) struct RetriedRequestHash(pub(crate) u64);
 
 /// Equal for the multimodal items of one tenant that have the same `uuid`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -18,7 +18,7 @@ use common_server::config::{
 use common_server::tls::ClientTlsPaths;
 use ipnet::IpNet;
 use router_cost::Policy;
-use router_discovery::{EndpointError, NamedEndpoint, PeerSettings, PoolGroup, Rewrites};
+use router_discovery::{EndpointError, PeerSettings, PoolGroup, Rewrites, UnresolvedEndpoint};
 use router_monitor::MonitorSettings;
 use serde::{Deserialize, Serialize};
 
@@ -296,7 +296,9 @@ impl PickerSettings {
     }
 
     /// Parses the entries of `endpoints` other than `announced` and `candidates`.
-    pub fn named_endpoints(&self) -> impl Iterator<Item = Result<NamedEndpoint, EndpointError>> {
+    pub fn named_endpoints(
+        &self,
+    ) -> impl Iterator<Item = Result<UnresolvedEndpoint, EndpointError>> {
         self.typed_endpoints()
             .filter(|text| ![ANNOUNCED, CANDIDATES].contains(text))
             .map(str::parse)

@@ -33,7 +33,7 @@ use self::drains::Drains;
 pub use self::drains::{DrainObservation, DrainedEnginePresence};
 pub use self::list_file::{EndpointLists, ListError};
 use self::named::OperatorAddedEndpoint;
-use crate::endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver};
+use crate::endpoint::{EndpointError, PoolEndpoint, Resolver, UnresolvedEndpoint};
 use crate::rewrites::Rewrites;
 use crate::source::{Discovery, SourceStatus, replace};
 use crate::view::PoolView;
@@ -123,7 +123,7 @@ struct EndpointSources {
     named: BTreeMap<String, OperatorAddedEndpoint>,
     /// What the settings name, and the URLs that files of endpoints name. An entry of `named` stays while
     /// either has it.
-    configured: BTreeMap<String, NamedEndpoint>,
+    configured: BTreeMap<String, UnresolvedEndpoint>,
     in_lists: BTreeSet<String>,
     announced: BTreeMap<SocketAddr, Arc<PoolEndpoint>>,
     /// Of `pool` and `announced`, whose sources know only addresses.
@@ -137,7 +137,7 @@ impl PoolControl {
     /// first, which takes a few seconds at most. Failed lookups are retried in the background.
     pub fn start(
         pool: Discovery,
-        named: Vec<NamedEndpoint>,
+        named: Vec<UnresolvedEndpoint>,
         resolver: Arc<dyn Resolver>,
     ) -> BoxFuture<'static, (Discovery, Self)> {
         Box::pin(async move {
@@ -215,7 +215,7 @@ impl PoolControl {
             return Ok(existing);
         }
 
-        let endpoint: NamedEndpoint = wanted.parse()?;
+        let endpoint: UnresolvedEndpoint = wanted.parse()?;
         let found = endpoint.look_up(&*self.shared.resolver).await;
         let found = found.map_err(|error| PoolControlError::NoAddress {
             wanted: wanted.to_owned(),
@@ -325,7 +325,7 @@ impl SharedControl {
     }
 
     async fn look_up_names(&self) {
-        let named: Vec<NamedEndpoint> = {
+        let named: Vec<UnresolvedEndpoint> = {
             let state = self.state();
             state
                 .named
@@ -350,9 +350,9 @@ impl SharedControl {
 
     async fn look_up(
         &self,
-        named: Vec<NamedEndpoint>,
-    ) -> Vec<(NamedEndpoint, io::Result<Vec<Arc<PoolEndpoint>>>)> {
-        let look_up = |endpoint: NamedEndpoint| async move {
+        named: Vec<UnresolvedEndpoint>,
+    ) -> Vec<(UnresolvedEndpoint, io::Result<Vec<Arc<PoolEndpoint>>>)> {
+        let look_up = |endpoint: UnresolvedEndpoint| async move {
             let found = endpoint.look_up(&*self.resolver).await;
             (endpoint, found)
         };

@@ -105,7 +105,7 @@ pub(crate) fn is_id_of(id: &str, name: &str, address: Option<SocketAddr>, url: &
 ///
 /// A host name stands for an endpoint at every address that it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedEndpoint {
+pub struct UnresolvedEndpoint {
     name: String,
     url: BaseUrl,
     port: u16,
@@ -138,7 +138,7 @@ pub enum EndpointError {
     MisplacedWorker(String),
 }
 
-impl FromStr for NamedEndpoint {
+impl FromStr for UnresolvedEndpoint {
     type Err = EndpointError;
 
     fn from_str(given: &str) -> Result<Self, EndpointError> {
@@ -191,7 +191,7 @@ fn has_misplaced_worker(given: &str) -> bool {
     hosts.any(|host| !has_prefix || host.parse::<IpAddr>().is_ok())
 }
 
-fn parse_endpoint(given: &str) -> Option<NamedEndpoint> {
+fn parse_endpoint(given: &str) -> Option<UnresolvedEndpoint> {
     let (location, name) = match given.split_once('=') {
         Some((location, name)) => (location, Some(name)),
         None => (given, None),
@@ -241,9 +241,9 @@ fn node_host(text: &str) -> Option<String> {
     (host.parse::<IpAddr>().is_ok() || is_host_name(host)).then(|| host.to_owned())
 }
 
-fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
+fn endpoint_at(address: SocketAddr) -> UnresolvedEndpoint {
     let address = canonical(address);
-    NamedEndpoint {
+    UnresolvedEndpoint {
         name: address.to_string(),
         url: BaseUrl::of(address),
         port: address.port(),
@@ -255,7 +255,7 @@ fn endpoint_at(address: SocketAddr) -> NamedEndpoint {
 }
 
 /// Reads a URL or `host:port`. The endpoint is named after `typed`, the operator's own spelling.
-fn parse_url(location: &str, typed: &str) -> Option<NamedEndpoint> {
+fn parse_url(location: &str, typed: &str) -> Option<UnresolvedEndpoint> {
     let (url, default_port) = match location.split_once("://") {
         Some(("http", _)) => (location.to_owned(), Some(80)),
         Some(("https", _)) => (location.to_owned(), Some(443)),
@@ -281,7 +281,7 @@ fn parse_url(location: &str, typed: &str) -> Option<NamedEndpoint> {
     }
 
     let without_scheme = typed.split_once("://").map_or(typed, |(_, rest)| rest);
-    Some(NamedEndpoint {
+    Some(UnresolvedEndpoint {
         name: without_scheme.trim_end_matches('/').to_owned(),
         port,
         address: ip.map(|ip| canonical(SocketAddr::new(ip, port))),
@@ -297,7 +297,7 @@ fn is_host_name(host: &str) -> bool {
     !host.is_empty() && host.bytes().all(is_plain)
 }
 
-impl NamedEndpoint {
+impl UnresolvedEndpoint {
     pub(crate) fn of_peer(self, peer: Arc<PeerSettings>) -> Self {
         Self {
             name: peer.name.clone(),
@@ -459,13 +459,13 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 mod tests {
     use super::*;
 
-    fn read(given: &str) -> NamedEndpoint {
+    fn read(given: &str) -> UnresolvedEndpoint {
         given.parse().expect(given)
     }
 
     #[test]
     fn endpoint_error_names_a_missing_port() {
-        let error = |given: &str| given.parse::<NamedEndpoint>().unwrap_err().to_string();
+        let error = |given: &str| given.parse::<UnresolvedEndpoint>().unwrap_err().to_string();
 
         for given in ["127.0.0.1", "[::1]", "engine", "engine=a", "a+b", "a/v1"] {
             assert!(error(given).contains("without a port (write"), "{given}");
@@ -485,7 +485,7 @@ mod tests {
             "https://host/prefix+10.0.0.2",
         ] {
             let expected = EndpointError::MisplacedWorker(given.to_owned());
-            assert_eq!(given.parse::<NamedEndpoint>(), Err(expected));
+            assert_eq!(given.parse::<UnresolvedEndpoint>(), Err(expected));
         }
 
         for name in ["command-r+", "llama+lora"] {
@@ -558,7 +558,7 @@ mod tests {
             "eng ine:80",
             "eng;ine:80",
         ] {
-            let error = wrong.parse::<NamedEndpoint>().expect_err(wrong);
+            let error = wrong.parse::<UnresolvedEndpoint>().expect_err(wrong);
             let error = error.to_string();
             assert!(error.contains("host:port") && !error.contains("secret"));
             assert_eq!(error.contains("PASSWORD@engine"), wrong.contains('@'));
@@ -599,7 +599,7 @@ mod tests {
         let found = without_address.look_up(&Always(Vec::new())).await.unwrap();
         assert!(found[0].nodes.is_empty());
         for wrong in ["10.0.0.1:8000+", "10.0.0.1:8000+10.0.0.2:8000"] {
-            let error = wrong.parse::<NamedEndpoint>().expect_err(wrong);
+            let error = wrong.parse::<UnresolvedEndpoint>().expect_err(wrong);
             assert!(error.to_string().contains("without a port"));
         }
     }

@@ -28,7 +28,7 @@ pub use control::{
     ListedBy, ListedEndpoint, PoolControl, PoolControlError, UnknownCandidatePolicy,
 };
 pub use departures::Departure;
-pub use endpoint::{EndpointError, NamedEndpoint, PoolEndpoint, Resolver, SystemResolver};
+pub use endpoint::{EndpointError, PoolEndpoint, Resolver, SystemResolver, UnresolvedEndpoint};
 pub use files::{FileSettings, follow_files};
 pub use kubernetes::{
     AccessError, DeletionCost, DeletionCosts, KubernetesSettings, TokenReviewer, fill_secret,

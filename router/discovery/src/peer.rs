@@ -10,7 +10,7 @@ use common_server::config::ValidationErrors;
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
-use crate::{EndpointError, NamedEndpoint, PoolEndpoint, SystemResolver};
+use crate::{EndpointError, PoolEndpoint, SystemResolver, UnresolvedEndpoint};
 
 /// Marks a request that comes from another cluster, and so stays where it arrives. Its value is the
 /// number of engines that the request has reached before.
@@ -79,8 +79,8 @@ impl PeerSettings {
         }
     }
 
-    pub fn endpoint(&self) -> Result<NamedEndpoint, EndpointError> {
-        let endpoint: NamedEndpoint = self.url.parse()?;
+    pub fn endpoint(&self) -> Result<UnresolvedEndpoint, EndpointError> {
+        let endpoint: UnresolvedEndpoint = self.url.parse()?;
         Ok(endpoint.of_peer(Arc::new(self.clone())))
     }
 

@@ -35,7 +35,8 @@ use crate::engines::SharedPoolState;
 use crate::health::{CauseExplanation, Health, ReportedActivity};
 use crate::poll::{EarlyPollTrigger, P2pPortReachability, ScrapeSharingState};
 use crate::{
-    AdapterCommandRecord, Cause, EngineMetricsSample, EngineState, HealthTier, Peer, ScrapeFault,
+    AdapterCommandRecord, Cause, EngineMetricsSample, EngineState, HealthTier, Peer,
+    UnusableMetricsReason,
 };
 
 /// An engine's [location](common_engine::EngineLocation) as a small key.
@@ -115,7 +116,7 @@ pub(crate) struct ObservedEngineProcess {
     cache_size: CacheSize,
     pub(crate) alternation: SharedAddressDetector,
     /// Why this picker's last scrape has failed, where the reason is a special one.
-    pub(crate) scrape_fault: Option<ScrapeFault>,
+    pub(crate) scrape_fault: Option<UnusableMetricsReason>,
     /// The number of restarts that were noticed.
     pub(crate) run: u64,
     /// A connection was refused, and it is not known yet whether the process is another.

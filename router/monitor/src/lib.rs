@@ -48,7 +48,7 @@ pub use engines::{
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptProfile};
 pub use kept_adapters::AdapterCommandRecord;
-pub use metrics::{EngineMetricsSample, LocalCacheTotals, ScrapeFault, ServedTotals};
+pub use metrics::{EngineMetricsSample, LocalCacheTotals, ServedTotals, UnusableMetricsReason};
 pub use paths::{ExpectedTransfer, Path, PathFault, PendingPrefillDecodeAttempts, TransferKind};
 pub use poll::{AsleepAwakeEngineCounts, InFlightLoadSource, SampleExchange};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 pub(crate) use self::adapter_series::without_old_adapter_series;
-pub use self::error::ScrapeFault;
+pub use self::error::UnusableMetricsReason;
 pub(crate) use self::error::{SCRAPE_ERROR_KINDS, ScrapeError};
 pub(crate) use self::rank_loads::RankLoads;
 pub use self::served::{LocalCacheTotals, ServedTotals};

@@ -29,7 +29,7 @@ use super::entry::{Entry, WaitReason};
 use super::request_queue::{FlowId, Position};
 use super::supply::EngineCapacitySource;
 use super::waiting::QueuedRequestSummary;
-use crate::hash::RequestHash;
+use crate::hash::RetriedRequestHash;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::{TenantPermit, TenantRequestTracker};
 use crate::objective::TtftObjective;
@@ -78,7 +78,7 @@ pub(super) struct QueueHandle<'a> {
     /// Room in the caches is reserved.
     pub(super) has_room: bool,
     /// Set for a new context. A retry finds its earlier waiting time by this hash.
-    new_context_hash: Option<RequestHash>,
+    new_context_hash: Option<RetriedRequestHash>,
 }
 
 struct PendingAdmission {
@@ -179,7 +179,7 @@ impl Queue {
         &self,
         mut entry: Entry,
         new_context: ConversationToAdmit,
-        request_hash: RequestHash,
+        request_hash: RetriedRequestHash,
         conversation: Option<ConversationHash>,
         without_room: FullCacheAction,
     ) -> Result<Option<QueueHandle<'_>>, Refused> {

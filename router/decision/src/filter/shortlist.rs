@@ -32,7 +32,7 @@ use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, rules};
 use crate::SubsetEntry;
 use crate::hash::MultimodalItemHash;
-use crate::memory::multimodal::MultimodalRecipients;
+use crate::memory::multimodal::EnginesWithOmittedItems;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
 
@@ -53,7 +53,7 @@ pub(crate) struct Shortlist<'a> {
     /// The hash of a conversation that this picker does not remember. It seeds the draw, so that all
     /// pickers draw the same engines and break their ties alike.
     new_conversation: Option<ConversationHash>,
-    multimodal_recipients: MultimodalRecipients,
+    multimodal_recipients: EnginesWithOmittedItems,
 }
 
 /// The engines among which a request's choice is made.
@@ -87,7 +87,7 @@ impl<'a> Shortlist<'a> {
             listed: Vec::new(),
             is_whole: false,
             new_conversation: conversation,
-            multimodal_recipients: MultimodalRecipients::default(),
+            multimodal_recipients: EnginesWithOmittedItems::default(),
         };
 
         shortlist.draw();

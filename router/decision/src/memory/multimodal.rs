@@ -72,9 +72,9 @@ impl MultimodalItemLocations {
         })
     }
 
-    pub(crate) fn holders(&self, ids: &[MultimodalItemHash]) -> MultimodalRecipients {
+    pub(crate) fn holders(&self, ids: &[MultimodalItemHash]) -> EnginesWithOmittedItems {
         let recipients_of = |id: &MultimodalItemHash| self.recipients.lock().get(id).cloned();
-        MultimodalRecipients(ids.iter().filter_map(recipients_of).collect())
+        EnginesWithOmittedItems(ids.iter().filter_map(recipients_of).collect())
     }
 
     /// `None` without items.
@@ -151,7 +151,7 @@ impl PendingMultimodalItems {
 
 /// The recipients of each known item that one request omits.
 #[derive(Default)]
-pub(crate) struct MultimodalRecipients(Vec<Vec<EngineId>>);
+pub(crate) struct EnginesWithOmittedItems(Vec<Vec<EngineId>>);
 
 /// The less, the more likely an engine has all items of a request.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,7 +160,7 @@ pub(crate) struct MissingItemRisk {
     later_recipients: usize,
 }
 
-impl MultimodalRecipients {
+impl EnginesWithOmittedItems {
     /// An engine that has all items is among the first.
     pub(crate) fn engines(&self) -> impl Iterator<Item = EngineId> {
         self.0.iter().flatten().copied()

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::ParsedRequest;
 use super::checkpoints::{CheckpointCollector, PromptSegment};
-use crate::hash::{RequestHash, TenantHash};
+use crate::hash::{RetriedRequestHash, TenantHash};
 use crate::{RouteRequest, stable_hash};
 use router_openai::ApiPath;
 use router_openai::{BodyMemberName, ChatMessageSpan};
@@ -170,9 +170,9 @@ impl PromptHashes {
     }
 
     /// The same for all tries of one request, on every picker.
-    pub(crate) fn of_request(&self) -> RequestHash {
+    pub(crate) fn of_request(&self) -> RetriedRequestHash {
         let whole = self.prefixes.last().map(|prefix| prefix.hash);
-        RequestHash(stable_hash(&(self.conversation, whole)))
+        RetriedRequestHash(stable_hash(&(self.conversation, whole)))
     }
 
     /// The hash of the longest step that covers at most this share of the prompt; 0 if there is none.

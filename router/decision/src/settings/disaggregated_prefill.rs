@@ -3,14 +3,14 @@
 use std::num::NonZeroU16;
 
 use common_server::config::ValidationErrors;
-use router_discovery::{EndpointError, NamedEndpoint};
+use router_discovery::{EndpointError, UnresolvedEndpoint};
 
 use super::PickerSettings;
 
 impl PickerSettings {
     /// The decode and prefill endpoints, with their roles.
-    pub fn disaggregated_endpoints(&self) -> Result<Vec<NamedEndpoint>, EndpointError> {
-        let decode: Vec<NamedEndpoint> = words(&self.decode_endpoints)
+    pub fn disaggregated_endpoints(&self) -> Result<Vec<UnresolvedEndpoint>, EndpointError> {
+        let decode: Vec<UnresolvedEndpoint> = words(&self.decode_endpoints)
             .map(str::parse)
             .collect::<Result<_, _>>()?;
         let mut all: Vec<_> = decode
@@ -20,7 +20,7 @@ impl PickerSettings {
 
         let mut words = words(&self.prefill_endpoints).peekable();
         while let Some(address) = words.next() {
-            let endpoint: NamedEndpoint = address.parse()?;
+            let endpoint: UnresolvedEndpoint = address.parse()?;
             let bootstrap_port = words
                 .next_if(|next| is_bootstrap_port(address, next))
                 .and_then(port);
@@ -86,7 +86,7 @@ mod tests {
         ];
         let expected = expected.map(|(address, role, port)| {
             address
-                .parse::<NamedEndpoint>()
+                .parse::<UnresolvedEndpoint>()
                 .unwrap()
                 .with_role(role, port)
         });

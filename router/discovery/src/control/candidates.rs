@@ -14,7 +14,7 @@ use super::{
     CONCURRENT_LOOKUPS, ENDPOINTS_MAX, EndpointSources, ListedEndpoint, OperatorAddedEndpoint,
     PoolControl,
 };
-use crate::endpoint::{NamedEndpoint, PoolEndpoint};
+use crate::endpoint::{PoolEndpoint, UnresolvedEndpoint};
 
 /// How long an added candidate stays in the pool after it was last named.
 const LEASE: Duration = Duration::from_secs(10 * 60);
@@ -33,7 +33,7 @@ pub enum UnknownCandidatePolicy {
 struct MissingCandidate {
     /// Its position among the candidates.
     index: usize,
-    endpoint: NamedEndpoint,
+    endpoint: UnresolvedEndpoint,
 }
 
 impl PoolControl {
@@ -48,7 +48,7 @@ impl PoolControl {
         let mut found = vec![Vec::new(); candidates.len()];
         let mut missing = Vec::new();
         for (index, candidate) in candidates.iter().enumerate() {
-            let endpoint = candidate.parse::<NamedEndpoint>().ok();
+            let endpoint = candidate.parse::<UnresolvedEndpoint>().ok();
             let by_url = || known.get(&endpoint.as_ref()?.url().to_string());
             if let Some(addresses) = known.get(*candidate).or_else(by_url) {
                 found[index].clone_from(addresses);

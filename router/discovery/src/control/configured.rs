@@ -6,14 +6,14 @@ use futures::future::BoxFuture;
 
 use super::named::OperatorAddedEndpoint;
 use super::{EndpointSources, PoolControl};
-use crate::NamedEndpoint;
+use crate::UnresolvedEndpoint;
 
 impl PoolControl {
     /// Applies the difference from the last call in one step, after new host names have been looked up.
     /// What operators have added, drained or removed stays so, unless its own entry has changed.
-    pub fn configure(&self, endpoints: Vec<NamedEndpoint>) -> BoxFuture<'_, ()> {
+    pub fn configure(&self, endpoints: Vec<UnresolvedEndpoint>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let with_url = |endpoint: NamedEndpoint| (endpoint.url().to_string(), endpoint);
+            let with_url = |endpoint: UnresolvedEndpoint| (endpoint.url().to_string(), endpoint);
             let wanted: BTreeMap<_, _> = endpoints.into_iter().map(with_url).collect();
 
             let added = self.shared.state().newly_configured(&wanted);
@@ -39,7 +39,10 @@ impl PoolControl {
 }
 
 impl EndpointSources {
-    fn newly_configured(&self, wanted: &BTreeMap<String, NamedEndpoint>) -> Vec<NamedEndpoint> {
+    fn newly_configured(
+        &self,
+        wanted: &BTreeMap<String, UnresolvedEndpoint>,
+    ) -> Vec<UnresolvedEndpoint> {
         let mut added = Vec::new();
         for (url, endpoint) in wanted {
             let entry = self.named.get(url);

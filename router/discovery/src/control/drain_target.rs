@@ -7,7 +7,7 @@ use common_engine::BaseUrl;
 use proto_model::DrainedEndpoint;
 
 use super::{ListedBy, ListedEndpoint};
-use crate::endpoint::{NamedEndpoint, PoolEndpoint, are_other_engines, is_id_of};
+use crate::endpoint::{PoolEndpoint, UnresolvedEndpoint, are_other_engines, is_id_of};
 
 /// An endpoint as it was listed when its drain began.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl DrainTarget {
 
         Some(Self {
             name: record.name.clone(),
-            url: record.url.parse::<NamedEndpoint>().ok()?.url().clone(),
+            url: record.url.parse::<UnresolvedEndpoint>().ok()?.url().clone(),
             address,
             pod_uid: record.pod_uid.clone(),
             listed_by: sources.find(|source| source.as_str() == record.listed_by)?,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use common_server::config::{MAX_FILE_BYTES, entries, host_port, read_text};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
 
-use crate::{Discovery, NamedEndpoint, PoolControl};
+use crate::{Discovery, PoolControl, UnresolvedEndpoint};
 
 const READ_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -30,7 +30,7 @@ impl EndpointLists {
         Ok((Self { paths, listed }, others))
     }
 
-    pub fn endpoints(&self) -> impl Iterator<Item = NamedEndpoint> {
+    pub fn endpoints(&self) -> impl Iterator<Item = UnresolvedEndpoint> {
         self.listed.iter().filter_map(|text| text.parse().ok())
     }
 
@@ -77,7 +77,7 @@ impl EndpointLists {
             return Vec::new();
         }
 
-        let url = |text: &String| Some(text.parse::<NamedEndpoint>().ok()?.url().to_string());
+        let url = |text: &String| Some(text.parse::<UnresolvedEndpoint>().ok()?.url().to_string());
         let staying: BTreeSet<_> = self.listed.intersection(&listed).filter_map(url).collect();
         for gone in self.listed.difference(&listed).filter_map(url) {
             let is_configured = control.shared.state().configured.contains_key(&gone);
@@ -125,7 +125,7 @@ fn is_list(path: &Path) -> bool {
     let has_fields = entries(&text).any(|(_, line)| line.contains(": ") || line.contains('{'));
     first.is_some_and(|(_, word)| {
         // Every manifest has fields. Without any, the word is a mistyped endpoint.
-        word.parse::<NamedEndpoint>().is_ok()
+        word.parse::<UnresolvedEndpoint>().is_ok()
             || (!has_fields && word.contains(char::is_alphanumeric))
     })
 }
@@ -158,7 +158,7 @@ fn read(paths: &[PathBuf]) -> Result<BTreeSet<String>, ListError> {
         }
 
         for (number, endpoint) in typed(&text) {
-            let parsed = endpoint.parse::<NamedEndpoint>();
+            let parsed = endpoint.parse::<UnresolvedEndpoint>();
             parsed.map_err(|error| wrong(format!("line {number}: {error}")))?;
             listed.insert(endpoint.to_owned());
         }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::ListedBy;
-use crate::endpoint::{NamedEndpoint, PoolEndpoint};
+use crate::endpoint::{PoolEndpoint, UnresolvedEndpoint};
 use crate::source::SourceError;
 
 pub(super) struct OperatorAddedEndpoint {
-    pub(super) endpoint: NamedEndpoint,
+    pub(super) endpoint: UnresolvedEndpoint,
     /// The resolver's last answer.
     pub(super) found: Vec<Arc<PoolEndpoint>>,
     pub(super) failure: Option<SourceError>,
@@ -21,7 +21,7 @@ pub(super) struct OperatorAddedEndpoint {
 }
 
 impl OperatorAddedEndpoint {
-    pub(super) fn new(endpoint: NamedEndpoint, found: Vec<Arc<PoolEndpoint>>) -> Self {
+    pub(super) fn new(endpoint: UnresolvedEndpoint, found: Vec<Arc<PoolEndpoint>>) -> Self {
         endpoint.warn_of_worker_in_name();
         Self {
             endpoint,

@@ -31,14 +31,14 @@ pub(crate) const SCRAPE_ERROR_KINDS: [&str; 9] = [
 
 /// A failure of scrapes that switching the engine's metrics on would not mend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ScrapeFault {
+pub enum UnusableMetricsReason {
     TimedOut,
     Redirected,
     Unauthorized,
     TooLong,
 }
 
-impl ScrapeFault {
+impl UnusableMetricsReason {
     /// What is seen, and what to do.
     #[must_use]
     pub fn explain(self) -> (&'static str, &'static str) {
@@ -67,12 +67,12 @@ impl ScrapeFault {
 }
 
 impl ScrapeError {
-    pub(crate) fn fault(&self) -> Option<ScrapeFault> {
+    pub(crate) fn fault(&self) -> Option<UnusableMetricsReason> {
         match self {
-            Self::Call(EngineCallError::TimedOut { .. }) => Some(ScrapeFault::TimedOut),
-            Self::Call(EngineCallError::TooLong { .. }) => Some(ScrapeFault::TooLong),
-            Self::Status { status: 300..=399 } => Some(ScrapeFault::Redirected),
-            Self::Status { status: 401 | 403 } => Some(ScrapeFault::Unauthorized),
+            Self::Call(EngineCallError::TimedOut { .. }) => Some(UnusableMetricsReason::TimedOut),
+            Self::Call(EngineCallError::TooLong { .. }) => Some(UnusableMetricsReason::TooLong),
+            Self::Status { status: 300..=399 } => Some(UnusableMetricsReason::Redirected),
+            Self::Status { status: 401 | 403 } => Some(UnusableMetricsReason::Unauthorized),
             _ => None,
         }
     }

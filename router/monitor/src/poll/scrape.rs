@@ -12,7 +12,7 @@ use router_cost::Load;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::{self, RankLoads, ScrapeError};
-use crate::{Engine, EngineMetricsSample, MonitorSettings, ScrapeFault};
+use crate::{Engine, EngineMetricsSample, MonitorSettings, UnusableMetricsReason};
 
 /// Unreadable metrics are logged after this many failures in a row.
 const LOGGED_AFTER: u32 = 3;
@@ -111,7 +111,7 @@ impl<'e> Scraper<'e> {
 
         let fault = result.as_ref().err().and_then(ScrapeError::fault);
         self.engine.process.lock().scrape_fault = fault;
-        if fault == Some(ScrapeFault::TimedOut) {
+        if fault == Some(UnusableMetricsReason::TimedOut) {
             self.timeouts_in_row = self.timeouts_in_row.saturating_add(1);
         } else {
             self.timeouts_in_row = 0;
@@ -245,7 +245,7 @@ impl<'e> Scraper<'e> {
 
 impl Engine {
     /// Why this picker's last scrape has failed, unless the metrics may simply be switched off.
-    pub fn scrape_fault(&self) -> Option<ScrapeFault> {
+    pub fn scrape_fault(&self) -> Option<UnusableMetricsReason> {
         self.process.lock().scrape_fault
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
 use super::recordings::recorded;
-use crate::{Engine, Engines, MonitorSettings, ScrapeFault};
+use crate::{Engine, Engines, MonitorSettings, UnusableMetricsReason};
 
 const SGLANG: &str = "sglang:num_running_reqs 0\nsglang:num_queue_reqs 0\n";
 const PREFILL: (&str, &str) = ("llm-d.ai/role", "prefill");
@@ -120,7 +120,10 @@ async fn metrics_redirect_is_reported_as_the_scrape_error() {
     let redirect = b"HTTP/1.1 307 x\r\nlocation: /metrics/\r\ncontent-length: 0\r\n\r\n";
     let server = TestEngine::with_metrics(Answer::Raw(redirect.to_vec())).await;
     let (engine, _task) = checked(&server, &[]).await;
-    assert_eq!(engine.scrape_fault(), Some(ScrapeFault::Redirected));
+    assert_eq!(
+        engine.scrape_fault(),
+        Some(UnusableMetricsReason::Redirected)
+    );
 }
 
 #[tokio::test]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use router_decision::{PickerSettings, StrategyKind};
 use router_discovery::{
-    DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, KubernetesSettings,
-    NamedEndpoint, Strategy,
+    DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, KubernetesSettings, Strategy,
+    UnresolvedEndpoint,
 };
 
 use crate::Config;
@@ -15,7 +15,7 @@ use crate::Config;
 const DEFAULT_ENGINE_PORT: u16 = 8000;
 
 /// The engines and peers that the settings name themselves.
-pub fn configured_endpoints(config: &Config) -> Result<Vec<NamedEndpoint>> {
+pub fn configured_endpoints(config: &Config) -> Result<Vec<UnresolvedEndpoint>> {
     let section = &config.epp;
     let plain: Result<Vec<_>, _> = section.named_endpoints().collect();
     let mut named = plain.context("epp.endpoints")?;

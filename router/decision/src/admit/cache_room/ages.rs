@@ -13,7 +13,7 @@ use quick_cache::unsync::Cache;
 use router_cost::WAIT_MAX;
 use tokio::time::Instant;
 
-use crate::hash::RequestHash;
+use crate::hash::RetriedRequestHash;
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// A request that is not tried again within this time begins a new wait.
@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 16_384;
 pub(in crate::admit) struct RefusedRequestAges(Arc<Mutex<RefusedWaitTable>>);
 
 struct RefusedWaitTable {
-    by_request: Cache<RequestHash, RefusedRequestTimes>,
+    by_request: Cache<RetriedRequestHash, RefusedRequestTimes>,
     /// What the other pickers have yet to learn.
     updates: Vec<AgeNews>,
 }
@@ -47,13 +47,17 @@ impl Default for RefusedRequestAges {
 }
 
 impl RefusedRequestAges {
-    pub(in crate::admit) fn first_held_at(&self, request: RequestHash) -> Option<Instant> {
+    pub(in crate::admit) fn first_held_at(&self, request: RetriedRequestHash) -> Option<Instant> {
         let refusal = *self.0.lock().by_request.get(&request)?;
         (refusal.refused_at.elapsed() < RETRY_WITHIN).then_some(refusal.first_held_at)
     }
 
     /// A try has ended without reaching an engine.
-    pub(in crate::admit) fn note_refused(&self, request: RequestHash, first_held_at: Instant) {
+    pub(in crate::admit) fn note_refused(
+        &self,
+        request: RetriedRequestHash,
+        first_held_at: Instant,
+    ) {
         let mut state = self.0.lock();
         state.remember(request, first_held_at);
 
@@ -61,7 +65,7 @@ impl RefusedRequestAges {
         state.add_update(request, waited_ms.max(1));
     }
 
-    pub(in crate::admit) fn note_admitted(&self, request: RequestHash) {
+    pub(in crate::admit) fn note_admitted(&self, request: RetriedRequestHash) {
         let mut state = self.0.lock();
         if state.by_request.remove(&request).is_some() {
             state.add_update(request, 0);
@@ -70,7 +74,7 @@ impl RefusedRequestAges {
 }
 
 impl RefusedWaitTable {
-    fn remember(&mut self, request: RequestHash, first_held_at: Instant) {
+    fn remember(&mut self, request: RetriedRequestHash, first_held_at: Instant) {
         let refusal = RefusedRequestTimes {
             first_held_at,
             refused_at: Instant::now(),
@@ -78,7 +82,7 @@ impl RefusedWaitTable {
         self.by_request.insert(request, refusal);
     }
 
-    fn add_update(&mut self, request: RequestHash, waited_ms: u64) {
+    fn add_update(&mut self, request: RetriedRequestHash, waited_ms: u64) {
         if self.updates.len() < REQUESTS_MAX {
             self.updates.push(AgeNews {
                 request: request.0,
@@ -103,7 +107,7 @@ impl LiveViewTopic for RefusedRequestAges {
 
     fn read(&mut self, update: &PickerNews, _origin: UpdateOrigin) {
         for age in &update.ages {
-            let request = RequestHash(age.request);
+            let request = RetriedRequestHash(age.request);
             let mut state = self.0.lock();
             if age.waited_ms == 0 {
                 state.by_request.remove(&request);
