@@ -11,7 +11,11 @@ use super::scenario::{EngineSetup, Incident, Scenario};
 use super::workload::WorkloadKind;
 use crate::simulation::design::EngineVariant;
 
-/// About one seed in 80 has a shortfall. The limit leaves room for chance in any range of 5,000.
+/// The default seeds give the same result in every run, so their limit has no slack. Many shortfalls
+/// are hybrid caches that list slightly too much, because a small loss begins no sweep there.
+const SHORTFALLS_IN_DEFAULT_SEEDS: usize = 51;
+
+/// About one seed in 80 has a shortfall. This limit leaves room for chance in any other range of 5,000.
 const SEEDS_PER_SHORTFALL: usize = 55;
 
 #[derive(Default)]
@@ -109,7 +113,12 @@ fn many_fleets_learn() {
         totals.shortfalls,
         "a run above has a violation that is no shortfall"
     );
-    assert!(totals.shortfalls <= seeds.count() / SEEDS_PER_SHORTFALL);
+    let shortfalls_max = if seeds == (0..5000) {
+        SHORTFALLS_IN_DEFAULT_SEEDS
+    } else {
+        seeds.count() / SEEDS_PER_SHORTFALL
+    };
+    assert!(totals.shortfalls <= shortfalls_max);
     assert!(totals.linkable.is_exact(99) && totals.linkable.keeps_its_claims());
     for (design, tally) in &totals.by_design {
         assert!(
