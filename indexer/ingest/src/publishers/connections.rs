@@ -1,4 +1,4 @@
-//! What follows for publishers when connections come and go, and when engines are replaced.
+//! Tracks which connections deliver each publisher, and marks a publisher whose last connection has ended.
 
 use std::net::IpAddr;
 use std::sync::Arc;
