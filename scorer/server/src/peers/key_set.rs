@@ -22,9 +22,11 @@ impl KeySet {
 
     pub(super) fn contains(&self, key: u32) -> bool {
         let (upper, lower) = halves(key);
+
+        // A bucket is a few cache lines. A scan loads them at once, and a binary search one by one.
         self.buckets
             .get(upper)
-            .is_some_and(|bucket| bucket.binary_search(&lower).is_ok())
+            .is_some_and(|bucket| bucket.contains(&lower))
     }
 
     pub(super) fn insert(&mut self, key: u32) {
