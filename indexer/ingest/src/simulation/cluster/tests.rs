@@ -171,6 +171,11 @@ fn a_dozen_seeds_keep_the_invariants() {
     }
 }
 
+#[test]
+fn late_batch_just_after_an_expiry_is_believed_for_at_most_a_lease() {
+    run(3433).unwrap_or_else(|trace| panic!("{trace}"));
+}
+
 /// `KVATLAS_SEEDS` is one seed or a range. No seed begins after `KVATLAS_MINUTES`, by default 60.
 #[test]
 #[ignore = "takes an hour; a command of its own"]
