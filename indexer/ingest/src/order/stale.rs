@@ -46,7 +46,10 @@ impl Sequencer {
         let uncertain =
             joined_at.is_some_and(|index| is_applied_by_sequence_alone(index, outcome, &messages));
 
-        if outcome.stale > 0 && self.is_unexpectedly_stale(&messages, before) {
+        if outcome.stale > 0
+            && !is_stale_only_before_restart(outcome, &messages)
+            && self.is_unexpectedly_stale(&messages, before)
+        {
             if self.may_reset_for(&messages) {
                 // Messages from before the newest connection belong to an ended incarnation.
                 return self.reset_and_retry(messages.split_off(joined_at.unwrap_or(0)));
@@ -135,6 +138,20 @@ impl Sequencer {
 /// The leading messages of a command that the state has dealt with.
 fn handled(outcome: &Outcome) -> usize {
     (outcome.applied + outcome.duplicates + outcome.stale) as usize
+}
+
+/// Whether the command has the backlog of an ended run, and then a new run that the state has taken.
+fn is_stale_only_before_restart(outcome: &Outcome, messages: &[PendingMessage]) -> bool {
+    let restart = messages
+        .iter()
+        .rposition(|pending| pending.message.sequence == 0);
+    let has_last_message = outcome
+        .cursor
+        .zip(messages.last())
+        .is_some_and(|(cursor, last)| {
+            cursor.next == last.message.sequence + 1 && cursor.timestamp == last.message.timestamp
+        });
+    has_last_message && restart.is_some_and(|backlog| outcome.stale as usize <= backlog)
 }
 
 /// Whether the first message of a connection, at `index`, was applied only because its sequence

@@ -176,6 +176,11 @@ fn late_batch_just_after_an_expiry_is_believed_for_at_most_a_lease() {
     run(3433).unwrap_or_else(|trace| panic!("{trace}"));
 }
 
+#[test]
+fn backlog_in_one_batch_with_the_next_run_causes_no_reset() {
+    run(1398).unwrap_or_else(|trace| panic!("{trace}"));
+}
+
 /// `KVATLAS_SEEDS` is one seed or a range. No seed begins after `KVATLAS_MINUTES`, by default 60.
 #[test]
 #[ignore = "takes an hour; a command of its own"]
