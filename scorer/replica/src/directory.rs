@@ -402,9 +402,10 @@ impl PublisherDirectory {
         for publisher in publishers {
             if let Some(slot) = self.slot_of(publisher) {
                 let known = &mut self.publishers[slot];
-                known.leases = self.leases.naming(publisher);
+                let before = std::mem::replace(&mut known.leases, self.leases.naming(publisher));
                 if known.status.is_some() {
                     known.leases.note_events(time);
+                    known.leases.keep_unheard(&before);
                 }
             }
         }

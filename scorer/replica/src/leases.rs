@@ -48,6 +48,19 @@ impl PublisherLeases {
             self.unleased_since.get_or_insert_with(|| time.applied_by());
         }
     }
+
+    /// A publisher that the leases `before` listed as unheard stays so when the last of them drops it.
+    pub(crate) fn keep_unheard(&mut self, before: &Self) {
+        let was_unheard = !before.entries.is_empty()
+            && before
+                .entries
+                .iter()
+                .all(|(_, unheard_since)| unheard_since.is_some());
+
+        if was_unheard && let Some(since) = &mut self.unleased_since {
+            *since = since.checked_sub(Lease::DURATION).unwrap_or(*since);
+        }
+    }
 }
 
 impl PartialEq for PublisherLeases {
@@ -178,7 +191,7 @@ impl ReplicatedLeases {
     #[inline]
     pub(crate) fn unleased_for(&self, naming: &PublisherLeases, now: Instant) -> Option<Duration> {
         let since = naming.unleased_since?.max(self.required_since?);
-        Some(now.saturating_duration_since(since)).filter(|age| *age > Lease::DURATION)
+        Some(now.saturating_duration_since(since)).filter(|age| *age >= Lease::DURATION)
     }
 
     /// As [`PublisherLeaseStatus::unheard_for`], or else [`Self::unleased_for`].

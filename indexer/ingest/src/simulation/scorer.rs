@@ -1,7 +1,7 @@
 //! A scorer: its watch of the store, its copy of the index, and the leases as it judges them.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ pub(super) struct Scorer {
     leases: BTreeMap<IngestorId, (Lease, Instant)>,
     /// The publishers that lack a required lease, as of [`Self::note_unleased`].
     pub(super) unleased_since: BTreeMap<Publisher, Instant>,
+    /// Those that leases listed only as unheard then. They stay unheard without a lease.
+    listed_as_unheard: BTreeSet<Publisher>,
 }
 
 impl Scorer {
@@ -56,6 +58,7 @@ impl Scorer {
             listed_at_loss: BTreeMap::new(),
             leases: BTreeMap::new(),
             unleased_since: BTreeMap::new(),
+            listed_as_unheard: BTreeSet::new(),
         }
     }
 
@@ -141,14 +144,22 @@ impl Scorer {
 
     pub(super) fn note_unleased(&mut self) {
         let before = std::mem::take(&mut self.unleased_since);
+        let were_unheard = std::mem::take(&mut self.listed_as_unheard);
         let leases = self.leases.values().map(|(lease, _)| lease);
 
         for publisher in self.replica.publishers.keys() {
             let is_named = leases
                 .clone()
                 .any(|lease| lease.entry_of(publisher).is_some());
+            if is_named && !leases.clone().any(|lease| lease.hears(publisher)) {
+                self.listed_as_unheard.insert(publisher.clone());
+            }
+
             if !is_named && Lease::are_required(leases.clone()) {
-                let since = before.get(publisher).copied().unwrap_or_else(Instant::now);
+                let mut since = before.get(publisher).copied().unwrap_or_else(Instant::now);
+                if were_unheard.contains(publisher) {
+                    since -= Lease::DURATION;
+                }
                 self.unleased_since.insert(publisher.clone(), since);
             }
         }

@@ -123,6 +123,19 @@ async fn publisher_is_unheard_once_it_has_lacked_a_required_lease_for_ten_second
 }
 
 #[tokio::test(start_paused = true)]
+async fn unheard_publisher_stays_unheard_when_its_last_lease_drops_it() {
+    let world = World::new().await;
+    let renew = |renewal| world.append(Command::RenewLease(renewal));
+    renew(renewal(1, 1, &[(0, false), (1, true), (2, true)])).await;
+    fill(&world).await;
+    tokio::time::advance(2 * Lease::DURATION).await;
+
+    renew(renewal(1, 2, &[])).await;
+
+    assert_eq!(exact(&world).await, [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn publisher_needs_no_lease_beside_a_full_one_or_only_that_of_older_ingestors() {
     let entry = |rank| LeasedPublisher {
         publisher: publisher("c/other:1", rank),

@@ -27,8 +27,6 @@ const SETTLING_TIME: Duration = Duration::from_secs(13);
 pub(super) struct ScoreAccuracyCheck {
     /// By engine: when the store last had no message of it, and no lease that made it unheard.
     believed_empty_at: BTreeMap<usize, Instant>,
-    /// By engine: the incarnation and the next message at the last check.
-    positions: BTreeMap<usize, Option<(Incarnation, u64)>>,
 }
 
 impl ScoreAccuracyCheck {
@@ -40,13 +38,7 @@ impl ScoreAccuracyCheck {
         engine: &EngineServer,
     ) -> Result<(), Violation> {
         let publisher = &engine.publisher;
-        let known = store.known(publisher);
-
-        // A removal and a late batch can both come between two checks.
-        let position = known.cursor.map(|cursor| (cursor.incarnation, cursor.next));
-        let was_removed = position < self.positions.insert(engine.number, position).flatten();
-
-        if (known.next_sequence() == 0 || was_removed) && !store.is_unheard(publisher) {
+        if store.known(publisher).next_sequence() == 0 && !store.is_unheard(publisher) {
             self.believed_empty_at.insert(engine.number, Instant::now());
         }
 

@@ -172,7 +172,7 @@ fn a_dozen_seeds_keep_the_invariants() {
 }
 
 #[test]
-fn late_batch_just_after_an_expiry_is_believed_for_at_most_a_lease() {
+fn late_batch_just_after_an_expiry_leaves_its_engine_unheard() {
     run(3433).unwrap_or_else(|trace| panic!("{trace}"));
 }
 
