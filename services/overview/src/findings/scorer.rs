@@ -237,7 +237,7 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         "" if model.tokens_from_engines && has_other_hits => (
             Level::Error,
             "where the engines give the tokens, the tokenizer is not the cause; check whether \
-             docs/reference/engines.md lists this model and engine as exact"
+             docs/reference/models.md lists this model and engine as exact"
                 .to_owned(),
         ),
         "" if model.tokens_from_engines => (
