@@ -20,7 +20,8 @@ from processes import Failure, start_all
 from tools import Tools
 
 ROUTERS = ["round-robin", "fixed", "smg:0.7", "vllm-router", "kvatlas", "kvatlas-no-events"]
-WORKLOADS = ["multi-turn", "prefix-repetition", "agents"]
+DEFAULT_WORKLOADS = ["multi-turn", "prefix-repetition", "agents"]
+WORKLOADS = [*DEFAULT_WORKLOADS, "multi-turn-rotation"]
 
 
 def arguments() -> argparse.Namespace:
@@ -30,7 +31,8 @@ def arguments() -> argparse.Namespace:
     runs = parser.add_argument_group("what to run").add_argument
     routers_help = f"default: {' '.join(ROUTERS)}. The number after smg is its --cache-threshold"
     runs("--routers", nargs="+", type=router_name, default=ROUTERS, metavar="NAME", help=routers_help)
-    runs("--workloads", nargs="+", choices=WORKLOADS, default=WORKLOADS, help="default: all")
+    workloads_help = f"default: {' '.join(DEFAULT_WORKLOADS)}. The chats of multi-turn continue in random order"
+    runs("--workloads", nargs="+", choices=WORKLOADS, default=DEFAULT_WORKLOADS, help=workloads_help)
     runs("--seeds", nargs="+", type=int, default=[1, 2, 3, 4, 5], metavar="SEED", help="default: 1 to 5")
     shares_help = "the share of the requests that a second scheduler sends, with one table for each; default: 0 0.25"
     runs("--second-shares", nargs="+", type=share, default=[0, 0.25], metavar="SHARE", help=shares_help)

@@ -67,12 +67,23 @@ class Result:
     later_turns: int
     moved_turns: int
     ttft_seconds: float
+    response_seconds: float
     # That of `kvatlas report`. None for other routers, and if the report has none.
     reported_hit_rate: float | None
 
 
-COLUMNS = ("router", "seed", "computed tokens", "hits, %", "report, %", "later turns", "moved", "busiest, %", "TTFT, s")
-DECIMALS = (0, 1, 1, 0, 0, 0, 3)
+# By a column's heading, in the order of `figures`.
+DECIMALS = {
+    "computed tokens": 0,
+    "hits, %": 1,
+    "report, %": 1,
+    "later turns": 0,
+    "moved": 0,
+    "busiest, %": 0,
+    "TTFT, s": 3,
+    "response time, s": 3,
+}
+COLUMNS = ("router", "seed", *DECIMALS)
 
 
 def table(results: Sequence[Result]) -> str:
@@ -88,7 +99,7 @@ def table(results: Sequence[Result]) -> str:
 
 def cells(runs: Sequence[Result]) -> list[str]:
     columns = zip(*map(figures, runs), strict=True)
-    return [cell(values, decimals) for values, decimals in zip(columns, DECIMALS, strict=True)]
+    return [cell(values, decimals) for values, decimals in zip(columns, DECIMALS.values(), strict=True)]
 
 
 def figures(run: Result) -> list[float | None]:
@@ -100,6 +111,7 @@ def figures(run: Result) -> list[float | None]:
         run.moved_turns if run.later_turns else None,
         100 * run.busiest_share,
         run.ttft_seconds,
+        run.response_seconds,
     ]
 
 

@@ -50,7 +50,13 @@ def result_of(setup: Setup, kind: str, seed: int, results: Path) -> Result:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         file.write_text(json.dumps(asdict(run(setup, kind, seed, folder))))
-    return Result(**json.loads(file.read_text()))
+
+    try:
+        return Result(**json.loads(file.read_text()))
+    except (TypeError, ValueError) as error:
+        raise Failure(
+            f"{file} is damaged, or from another version of this command: {error}. Give --results a new folder."
+        ) from error
 
 
 def run(setup: Setup, kind: str, seed: int, folder: Path) -> Result:
@@ -117,5 +123,6 @@ def summarize(
         later_turns=moves.later_turns,
         moved_turns=moves.moved_turns,
         ttft_seconds=outcome.ttft_seconds,
+        response_seconds=outcome.response_seconds,
         reported_hit_rate=reported_hit_rate,
     )

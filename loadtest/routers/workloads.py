@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.queues import Queue
 from pathlib import Path
 from statistics import mean
@@ -55,9 +56,12 @@ AGENTS_PER_CLIENT = 6
 class Outcome:
     answered_requests: int
     ttft_seconds: float
+    # Until the last token. Both times are means.
+    response_seconds: float
 
 
-def multi_turn(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path) -> Outcome:
+def multi_turn(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path, *, sampling: str) -> Outcome:
+    """`sampling` is the script's name for the order in which a client continues its conversations."""
     clients = CLIENTS_PER_ENGINE * len(fleet.addresses)
     active = max(clients, fleet.cache_tokens // CACHE_TOKENS_PER_CONVERSATION)
     # A client stops when no conversation is left, so there are more than the requests can use.
@@ -68,6 +72,7 @@ def multi_turn(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path
     script = str(tools.multi_turn / "benchmark_serving_multi_turn.py")
     arguments = f"""--url http://{address} --num-clients {clients} --max-active-conversations {active}
         --max-num-requests {REQUESTS_PER_CONVERSATION * active} --no-early-stop --seed {seed}""".split()
+    arguments += ["--conversation-sampling", sampling]
     arguments += ["--model", fleet.tokenizer, "--served-model-name", fleet.model]
     arguments += ["--input-file", str(description), "--stats-json-output", str(stats)]
 
@@ -85,7 +90,13 @@ def multi_turn(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path
     answered = sum(map(int, re.findall(r"is done \(num_successes=(\d+)", output)))
     if not answered:
         raise Failure(f"no request was answered. The logs are in {folder}")
-    return Outcome(answered, mean(request["ttft_ms"] for request in json.loads(stats.read_text())) / 1000)
+
+    requests = json.loads(stats.read_text())
+    return Outcome(
+        answered,
+        ttft_seconds=mean(request["ttft_ms"] for request in requests) / 1000,
+        response_seconds=mean(request["latency_ms"] for request in requests) / 1000,
+    )
 
 
 def describe_conversations(count: int, text: Path) -> object:
@@ -114,7 +125,7 @@ def prefix_repetition(tools: Tools, fleet: Fleet, address: str, seed: int, folde
     arguments = f"""--base-url http://{address} --dataset-name prefix_repetition --prefix-repetition-prefix-len 640
         --prefix-repetition-suffix-len 64 --prefix-repetition-output-len 8 --prefix-repetition-num-prefixes {prefixes}
         --num-prompts {REQUESTS_PER_PREFIX * prefixes} --max-concurrency {CLIENTS_PER_ENGINE * len(fleet.addresses)}
-        --ignore-eos --disable-tqdm --seed {seed}""".split()
+        --ignore-eos --disable-tqdm --percentile-metrics ttft,e2el --seed {seed}""".split()
     arguments += ["--model", fleet.model, "--tokenizer", fleet.tokenizer]
     arguments += ["--save-result", "--result-filename", str(stats)]
 
@@ -126,7 +137,7 @@ def prefix_repetition(tools: Tools, fleet: Fleet, address: str, seed: int, folde
 
     run_forked(benchmark, folder)
     result = json.loads(stats.read_text())
-    return Outcome(result["completed"], result["mean_ttft_ms"] / 1000)
+    return Outcome(result["completed"], result["mean_ttft_ms"] / 1000, result["mean_e2el_ms"] / 1000)
 
 
 def agents(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path) -> Outcome:
@@ -136,7 +147,7 @@ def agents(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path) ->
         return {"role": role, "content": " ".join(random.Random(f"{seed} {name}").choices(AGENT_WORDS, k=words))}
 
     def converse(agent: int) -> float:
-        """Returns the mean time of a turn. A response has one token, so that is its TTFT."""
+        """Returns the mean time of a turn. A response has one token, so that is also its TTFT."""
         messages = [message("system", AGENT_SYSTEM_WORDS, "system")]
         began = time.monotonic()
         for turn in range(AGENT_TURNS):
@@ -154,7 +165,7 @@ def agents(tools: Tools, fleet: Fleet, address: str, seed: int, folder: Path) ->
     clients = CLIENTS_PER_ENGINE * len(fleet.addresses)
     with ThreadPoolExecutor(clients) as pool:
         seconds = list(pool.map(converse, range(AGENTS_PER_CLIENT * clients)))
-    return Outcome(AGENT_TURNS * len(seconds), mean(seconds))
+    return Outcome(AGENT_TURNS * len(seconds), ttft_seconds=mean(seconds), response_seconds=mean(seconds))
 
 
 def run_forked(benchmark: Callable[[], None], folder: Path) -> str:
@@ -181,4 +192,10 @@ def run_forked(benchmark: Callable[[], None], folder: Path) -> str:
     return log.read_text()
 
 
-WORKLOADS = {"multi-turn": multi_turn, "prefix-repetition": prefix_repetition, "agents": agents}
+WORKLOADS: dict[str, Callable[[Tools, Fleet, str, int, Path], Outcome]] = {
+    "multi-turn": partial(multi_turn, sampling="random"),
+    # The script's default. The least recently used conversation, which an engine evicts first, is the next to return.
+    "multi-turn-rotation": partial(multi_turn, sampling="round_robin"),
+    "prefix-repetition": prefix_repetition,
+    "agents": agents,
+}
