@@ -69,7 +69,7 @@ def play_all(installation: Installation, kvatlas: Path, patterns: list[str], kee
             run = Run(installation, needed, front_end, Traffic(front_end), idle_seconds)
             began = time.monotonic()
             play(name, run)
-            rows.append((name, *figures(run), round(time.monotonic() - began)))
+            rows.append((name, *figures(run), len(run.violations), round(time.monotonic() - began)))
             print(f"  {len(run.violations)} violations in {rows[-1][-1]} s", flush=True)
             has_held &= not run.violations
     finally:
@@ -101,14 +101,15 @@ def play(name: str, run: Run) -> None:
         print(f"  {line}", flush=True)
 
 
-def figures(run: Run) -> list[int]:
+def figures(run: Run) -> list[str]:
     turns = run.traffic.turns
-    return [
+    counts = [
         len(turns),
         sum(turn.is_exact for turn in turns),
         sum(turn.has_tools for turn in turns),
         sum(turn.is_hit for turn in turns),
         sum(turn.missed_its_prefix for turn in turns),
         sum(turn.has_moved for turn in turns),
-        len(run.violations),
     ]
+    # A scenario with a client of its own prints its counts as notes.
+    return [str(count) if turns else "-" for count in counts]
