@@ -81,7 +81,8 @@ struct EngineFailure {
     engine: Arc<Engine>,
     sent_at: Instant,
     failed_at: Instant,
-    is_death: bool,
+    /// When the monitor found the engine dead, if that counts for this failure.
+    died_at: Option<Instant>,
 }
 
 impl EngineCrashingRequestTracker {
@@ -184,12 +185,15 @@ impl EngineCrashingRequestTracker {
         }
 
         // One death must not count for several failures at its engine.
-        failures.retain(|earlier| !earlier.is_open_at(engine));
+        failures.retain(|earlier| {
+            let had_died_before = earlier.died_at.is_some_and(|time| time < sent_at);
+            earlier.engine.id != engine.id || had_died_before
+        });
         failures.push(EngineFailure {
             engine: Arc::clone(engine),
             sent_at,
             failed_at: Instant::now(),
-            is_death: false,
+            died_at: None,
         });
         engine.check_soon();
         Some(outlived)
@@ -301,15 +305,15 @@ impl BodyFailures {
         let deaths_before = self.deaths();
         self.0.retain_mut(|failure| {
             let span = failure.sent_at..=failure.failed_at + DIES_WITHIN;
-            let died_at = failure.engine.died_at();
-            failure.is_death |= died_at.is_some_and(|time| span.contains(&time));
-            failure.is_death || span.contains(&Instant::now())
+            let died_at = failure.engine.died_at().filter(|time| span.contains(time));
+            failure.died_at = failure.died_at.or(died_at);
+            failure.is_death() || span.contains(&Instant::now())
         });
 
         if self.time_left().is_zero() {
             self.0.clear();
         } else if deaths_before < DEATHS_MAX && self.deaths() >= DEATHS_MAX {
-            let dead = self.0.iter().filter(|failure| failure.is_death);
+            let dead = self.0.iter().filter(|failure| failure.is_death());
             tracing::warn!(
                 engines = ?Vec::from_iter(dead.map(|failure| failure.engine.id.address)),
                 "engines have died one after another with the same request, which is refused for \
@@ -333,7 +337,7 @@ impl BodyFailures {
     /// Whether the newest failures at other engines may turn out to have used the body's attempts.
     fn awaits_verdict_before(&self, next: &Engine) -> bool {
         let may_count = |failure: &&EngineFailure| {
-            failure.is_death
+            failure.is_death()
                 || (failure.failed_at.elapsed() < VERDICT_WAIT && !failure.is_open_at(next))
         };
         self.deaths() < DEATHS_MAX && self.0.iter().filter(may_count).count() >= DEATHS_MAX
@@ -345,13 +349,13 @@ impl BodyFailures {
     }
 
     fn check_engines_soon(&self) {
-        for failure in self.0.iter().filter(|failure| !failure.is_death) {
+        for failure in self.0.iter().filter(|failure| !failure.is_death()) {
             failure.engine.check_soon();
         }
     }
 
     fn deaths(&self) -> usize {
-        self.0.iter().filter(|failure| failure.is_death).count()
+        self.0.iter().filter(|failure| failure.is_death()).count()
     }
 
     fn last_failed_at(&self) -> Option<Instant> {
@@ -366,8 +370,12 @@ impl BodyFailures {
 }
 
 impl EngineFailure {
+    fn is_death(&self) -> bool {
+        self.died_at.is_some()
+    }
+
     fn is_open_at(&self, engine: &Engine) -> bool {
-        !self.is_death && self.engine.id == engine.id
+        !self.is_death() && self.engine.id == engine.id
     }
 }
 

@@ -57,6 +57,13 @@ fn a_cut_connection_to_a_peer_costs_one_try() {
     }
 }
 
+/// In this seed an engine is tried with and without a KV transfer, and is found stalled during the second try.
+#[test]
+fn one_stall_counts_as_one_death_for_two_tries_at_its_engine() {
+    let report = Report::of_run(Scenario::of_seed(2_082_001_912));
+    assert!(report.violations.is_empty(), "\n{report}");
+}
+
 /// Faults on paths that no request takes would show nothing.
 #[test]
 fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {
