@@ -95,6 +95,8 @@ pub(super) struct NeedlessDowngradeCheck {
 struct ObservedSubscription {
     opened_at: Instant,
     is_broken: bool,
+    /// The store's incarnation at the last check.
+    stored: Option<Incarnation>,
     /// The incarnation that was right while the connection was unbroken.
     right: Option<Incarnation>,
 }
@@ -131,8 +133,19 @@ impl NeedlessDowngradeCheck {
                 .or_insert_with(|| ObservedSubscription {
                     opened_at: Instant::now(),
                     is_broken: false,
+                    stored: incarnation,
                     right: None,
                 });
+
+            // An ingestor that has joined an idle engine must verify each new incarnation anew.
+            let stored_before = std::mem::replace(&mut connection.stored, incarnation);
+            let has_been_idle = engine
+                .contents
+                .last()
+                .is_none_or(|(changed_at, _)| *changed_at < connection.opened_at);
+            if stored_before != incarnation && has_been_idle && connection.right.is_none() {
+                connection.opened_at = Instant::now();
+            }
 
             let ingestor = Machine::Ingestor(subscription.ingestor);
             let is_refused = network

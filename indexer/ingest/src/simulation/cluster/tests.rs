@@ -181,6 +181,11 @@ fn backlog_in_one_batch_with_the_next_run_causes_no_reset() {
     run(1398).unwrap_or_else(|trace| panic!("{trace}"));
 }
 
+#[test]
+fn idle_engine_that_is_reset_beside_a_new_ingestor_is_never_scored_wrongly() {
+    run(2_082_001_688).unwrap_or_else(|trace| panic!("{trace}"));
+}
+
 /// `KVATLAS_SEEDS` is one seed or a range. No seed begins after `KVATLAS_MINUTES`, by default 60.
 #[test]
 #[ignore = "takes an hour; a command of its own"]
