@@ -1,6 +1,6 @@
 //! Measures how the index recovers from missed KV events. Two gateways join engines with warm caches,
 //! which then lose messages. The index must converge on the caches (I21), and the hit rate must never
-//! be lower than without events (I22).
+//! be lower than without events.
 //!
 //! The same chats and agents go to three fleets: one without events, one with vLLM's default hashes, and
 //! one with random seeds, whose blocks cannot be linked.

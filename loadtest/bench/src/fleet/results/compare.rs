@@ -209,7 +209,7 @@ impl Comparison {
         });
     }
 
-    /// Adds a line for each policy, and a finding if events route worse than estimates.
+    /// Adds a line for each policy, and a finding if events are slower than estimates (I22).
     pub(crate) fn add_to(&self, report: &mut Report, row_name: &str) {
         let mut add = |policy: &str, setting: &str, figures: &ReplayStatistics| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
@@ -229,7 +229,9 @@ impl Comparison {
         }
 
         let estimates = KvatlasVariant::NoEvents.name();
-        self.check_against(estimates, LatencyMetric::TtftMean, report, row_name);
+        for latency in [LatencyMetric::TtftMean, LatencyMetric::Response] {
+            self.check_against(estimates, latency, report, row_name);
+        }
     }
 }
 
@@ -319,5 +321,19 @@ mod tests {
         assert!(!is_clean([1.04, 1.04], [1.0, 1.0]));
         assert!(is_clean([1.1, 1.1], [0.9, 1.1]));
         assert!(!is_clean([1.1, 1.3], [1.0, 1.0]));
+    }
+
+    #[test]
+    fn comparison_fails_if_kv_events_delay_only_the_last_token() {
+        let mut comparison = row(1.0, 1.0, 1.0);
+        let mut estimates = comparison.ours;
+        estimates.answer_mean = 10.0;
+        comparison.ours.answer_mean = 10.4;
+        comparison.variants = vec![(KvatlasVariant::NoEvents.name(), estimates)];
+
+        let mut report = Report::default();
+        comparison.add_to(&mut report, "row");
+
+        assert!(!report.is_clean());
     }
 }
