@@ -413,7 +413,7 @@ mod tests {
             engine: Arc::clone(&engines[0]),
             sent_at: Instant::now(),
             failed_at: Instant::now(),
-            is_death: true,
+            died_at: Some(Instant::now()),
         };
         let records = [0, 1].map(|body| (BodyHash(body), BodyFailures(vec![death(), death()])));
         requests.bodies.lock().extend(records);
