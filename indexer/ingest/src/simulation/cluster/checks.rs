@@ -94,9 +94,11 @@ pub(super) struct NeedlessDowngradeCheck {
 
 struct ObservedSubscription {
     opened_at: Instant,
+    /// The check begins [`SETTLING_TIME`] after this.
+    settling_since: Instant,
     is_broken: bool,
-    /// The store's incarnation at the last check.
-    stored: Option<Incarnation>,
+    /// As of the last check.
+    stored_incarnation: Option<Incarnation>,
     /// The incarnation that was right while the connection was unbroken.
     right: Option<Incarnation>,
 }
@@ -107,7 +109,7 @@ impl NeedlessDowngradeCheck {
     pub(super) fn begin_again(&mut self, engine: &EngineServer) {
         for subscription in engine.subscriptions() {
             if let Some(connection) = self.connections.get_mut(&(engine.number, subscription)) {
-                connection.opened_at = Instant::now();
+                connection.settling_since = Instant::now();
                 connection.right = None;
             }
         }
@@ -132,19 +134,20 @@ impl NeedlessDowngradeCheck {
                 .entry(key)
                 .or_insert_with(|| ObservedSubscription {
                     opened_at: Instant::now(),
+                    settling_since: Instant::now(),
                     is_broken: false,
-                    stored: incarnation,
+                    stored_incarnation: incarnation,
                     right: None,
                 });
 
             // An ingestor that has joined an idle engine must verify each new incarnation anew.
-            let stored_before = std::mem::replace(&mut connection.stored, incarnation);
+            let stored_before = std::mem::replace(&mut connection.stored_incarnation, incarnation);
             let has_been_idle = engine
                 .contents
                 .last()
                 .is_none_or(|(changed_at, _)| *changed_at < connection.opened_at);
             if stored_before != incarnation && has_been_idle && connection.right.is_none() {
-                connection.opened_at = Instant::now();
+                connection.settling_since = Instant::now();
             }
 
             let ingestor = Machine::Ingestor(subscription.ingestor);
@@ -156,7 +159,7 @@ impl NeedlessDowngradeCheck {
                 || !is_running(subscription.ingestor)
                 || !network.joins(ingestor, Machine::Engine(engine.number))
                 || !network.joins(ingestor, Machine::Store);
-            if connection.is_broken || connection.opened_at.elapsed() < SETTLING_TIME {
+            if connection.is_broken || connection.settling_since.elapsed() < SETTLING_TIME {
                 continue;
             }
 

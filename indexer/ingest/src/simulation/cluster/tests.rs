@@ -182,7 +182,7 @@ fn backlog_in_one_batch_with_the_next_run_causes_no_reset() {
 }
 
 #[test]
-fn idle_engine_that_is_reset_beside_a_new_ingestor_is_never_scored_wrongly() {
+fn new_ingestor_may_downgrade_an_idle_engine_that_was_just_reset() {
     run(2_082_001_688).unwrap_or_else(|trace| panic!("{trace}"));
 }
 
