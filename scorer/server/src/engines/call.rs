@@ -29,7 +29,7 @@ pub enum TokenizeError {
     )]
     Unauthorized,
     #[error(
-        "it is {0}, and has no endpoint for such a request; that takes vLLM 0.32 or later, started with --enable-scale-out"
+        "it is {0}, and has no route that tokenizes such a request; add --enable-scale-out to vLLM 0.32 or later"
     )]
     NoEndpoint(Engine),
     #[error(
