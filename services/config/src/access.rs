@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct AccessSection {
     /// `true` (`--private`) [restricts all ports to this
     /// machine](../guides/deploy/security.md#restrict-access-to-the-local-machine), except the
-    /// client port, probes and metrics. The scorers in `epp.scorers` still expose this process's
-    /// status, so secure them too. `false` leaves the ports open. If unset, they are open
-    /// too, but the process logs a warning.
+    /// client port, sgl-router's port, an explicit `--bind`, probes and metrics. The scorers in
+    /// `epp.scorers` still expose this process's status, so secure them too. `false` leaves the
+    /// ports open. If unset, they are open too, but the process logs a warning.
     pub private: Option<bool>,
     /// This process's [TLS certificate](../guides/deploy/security.md#enable-tls-and-permissions),
     /// as a PEM file that includes intermediate certificates. If set, the gRPC and HTTP ports
