@@ -1,15 +1,19 @@
 #!/usr/bin/env python3
-"""Takes the manual's pictures of `kvatlas demo --serve`: the overview, and the view of one engine.
+"""Takes the manual's pictures of both demos: the index service, the router, and one of the router's engines.
 
 Needs Chromium.
 """
 
 import argparse
 import json
+import re
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -23,18 +27,36 @@ CHROMIUM = [
     "--disable-lcd-text",
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-    "--window-size=1200,956",
     "--virtual-time-budget=900",
 ]
 
 
-def screenshot(url: str, file: Path) -> None:
+def screenshot(url: str, file: Path, size: str = "1200,956") -> None:
     with tempfile.TemporaryDirectory() as profile:
-        command = [*CHROMIUM, f"--user-data-dir={profile}", f"--screenshot={file.resolve()}", url]
-        subprocess.run(command, check=True, capture_output=True)
+        options = [f"--user-data-dir={profile}", f"--window-size={size}", f"--screenshot={file.resolve()}"]
+        subprocess.run([*CHROMIUM, *options, url], check=True, capture_output=True)
 
 
-def take_pictures(dashboard: str, folder: Path) -> None:
+@contextmanager
+def demo(kvatlas: Path, *flags: str) -> Iterator[str]:
+    """Runs a demo, and yields the URL of its dashboard."""
+    command = [str(kvatlas), "demo", "--serve=0", "--listen=0", *flags]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout
+            yield dashboard_url(process.stdout)
+        finally:
+            process.terminate()
+
+
+def dashboard_url(output: Iterable[str]) -> str:
+    for line in output:
+        if found := re.match(r"(?:Open|The dashboard at) (http://\S+)", line):
+            return found[1]
+    sys.exit("The demo has ended without naming its dashboard. Its error is above.")
+
+
+def take_router_pictures(dashboard: str, folder: Path) -> None:
     screenshot(dashboard, folder / "overview.png")
 
     engines = json.load(LOCAL.open(f"{dashboard}/v1/overview"))["engines"]
@@ -49,15 +71,10 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=ROOT / "docs/images", help="the folder of the pictures")
     args = parser.parse_args()
 
-    command = [args.kvatlas, "demo", "--serve=0", "--listen=0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
-        try:
-            assert demo.stdout
-            dashboard = next(word for word in demo.stdout.readline().split() if word.startswith("http://"))
-            time.sleep(args.seconds)
-            take_pictures(dashboard, args.output)
-        finally:
-            demo.terminate()
+    with demo(args.kvatlas) as router, demo(args.kvatlas, "--replicated") as index:
+        time.sleep(args.seconds)
+        screenshot(index, args.output / "index.png", size="1360,872")
+        take_router_pictures(router, args.output)
 
 
 if __name__ == "__main__":
