@@ -41,8 +41,9 @@ const FLAGS: &[Flag] = &[
         setting: "access.private",
         arity: Switch,
         heading: Heading::Access,
-        help: "Restrict all ports to this machine, except the client port, probes and metrics. Add \
-               --bind if remote engines connect to KVAtlas to publish KV events",
+        help: "Restrict all ports to this machine, except the client port, sgl-router's port, \
+               probes and metrics. Add --bind if remote engines connect to KVAtlas to publish KV \
+               events",
     },
     Flag {
         commands: "standalone gateway ingestor",

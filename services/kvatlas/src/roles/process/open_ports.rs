@@ -10,8 +10,8 @@ use services_config::{Config, Role};
 pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
     if config.access.is_private() {
         tracing::info!(
-            "private: other machines get only the clients' port, probes, metrics, and sockets \
-             for events that --bind names"
+            "private: other machines get only the client port, sgl-router's port, probes, metrics, \
+             and sockets for events that --bind names"
         );
         if role.ingests() {
             for bind in open_sockets(config) {
