@@ -438,7 +438,10 @@ impl Engine {
         process.cache_size = CacheSize::default();
         process.identified_at = None;
         drop(process);
-        tracing::info!(endpoint = self.endpoint.name, "the engine has restarted");
+        tracing::info!(
+            endpoint = self.endpoint.name,
+            "the engine has started or restarted"
+        );
         self.restarts.notify_one();
 
         *self.numbering.lock() = RankNumbering::default();
