@@ -29,7 +29,8 @@ pub enum TokenizeError {
     )]
     Unauthorized,
     #[error(
-        "it is {0}, and has no route that tokenizes such a request; add --enable-scale-out to vLLM 0.32 or later"
+        "it is {0}, and has no route that tokenizes such a request; start vLLM with \
+         --enable-scale-out. Images and other media need vLLM 0.32 or later"
     )]
     NoEndpoint(Engine),
     #[error(
