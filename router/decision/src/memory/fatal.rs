@@ -406,6 +406,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn one_death_counts_once_for_several_failures_at_its_engine() {
+        let requests = EngineCrashingRequestTracker::new(Arc::default());
+        let engine = Engine::at(([127, 0, 0, 1], 1).into());
+        let body = BodyHash(0);
+        let began = Instant::now();
+        let second = |number| began + Duration::from_secs(number);
+        let death_at = |number| EngineFailure {
+            engine: Arc::clone(&engine),
+            sent_at: second(number - 1),
+            failed_at: second(number),
+            died_at: Some(second(number)),
+        };
+        let record = BodyFailures(vec![death_at(1), death_at(4)]);
+        requests.bodies.lock().insert(body, record);
+
+        // This attempt began between the deaths, so it has failed of the second one.
+        requests.add(body, &engine, second(3), |_| true);
+
+        let bodies = requests.bodies.lock();
+        let deaths = Vec::from_iter(bodies[&body].0.iter().map(|failure| failure.died_at));
+        assert_eq!(deaths, [Some(second(1)), None]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn last_attempts_wait_for_each_other_at_one_engine_and_for_one_body() {
         let requests = EngineCrashingRequestTracker::new(Arc::default());
         let engines = [1, 2].map(|port| Engine::at(([127, 0, 0, 1], port).into()));
