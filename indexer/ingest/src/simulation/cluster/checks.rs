@@ -86,6 +86,9 @@ fn is_right(known: &ReplicatedPublisher, engine: &EngineServer) -> bool {
 /// One ingestor's downgrade never overrules what another has heard without a gap: an index that is
 /// right stays right while an ingestor keeps its connection to the engine and its link to the
 /// store.
+///
+/// An ingestor that has joined an idle engine has heard nothing, and must verify each new
+/// incarnation. So it gets [`SETTLING_TIME`] again for each, until the index has been right once.
 #[derive(Default)]
 pub(super) struct NeedlessDowngradeCheck {
     /// By engine and connection.
@@ -140,13 +143,12 @@ impl NeedlessDowngradeCheck {
                     right: None,
                 });
 
-            // An ingestor that has joined an idle engine must verify each new incarnation anew.
             let stored_before = std::mem::replace(&mut connection.stored_incarnation, incarnation);
-            let has_been_idle = engine
+            let has_heard_nothing = engine
                 .contents
                 .last()
                 .is_none_or(|(changed_at, _)| *changed_at < connection.opened_at);
-            if stored_before != incarnation && has_been_idle && connection.right.is_none() {
+            if stored_before != incarnation && has_heard_nothing && connection.right.is_none() {
                 connection.settling_since = Instant::now();
             }
 

@@ -209,7 +209,8 @@ impl Comparison {
         });
     }
 
-    /// Adds a line for each policy, and a finding if events are slower than estimates (I22).
+    /// Adds a line for each policy, and a finding if events raise the response time (I22) or the
+    /// mean TTFT.
     pub(crate) fn add_to(&self, report: &mut Report, row_name: &str) {
         let mut add = |policy: &str, setting: &str, figures: &ReplayStatistics| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
