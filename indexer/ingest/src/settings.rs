@@ -205,7 +205,7 @@ impl IngestSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MediumLifetimes {
-    /// How long a block in the CPU tier stays in the index if its engine [never reports
+    /// After how long a block in the CPU tier may expire if its engine [never reports
     /// evictions](../guides/engines/kv-events.md#known-gaps). Each event that stores the block restarts the
     /// timer. `0s` keeps the block until the engine restarts.
     #[serde(with = "human_duration")]
