@@ -8,7 +8,7 @@ use crate::share::share;
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
     /// An engine's prefill speed in tokens per second, used until KVAtlas has measured it.
-    /// For Qwen3-32B on two H100s, use 14,000.
+    /// Qwen3-32B on two H100s computes 14,000.
     ///
     /// The default is between Qwen3-32B on two H100 (14,000) and on slower engines (3,000), as
     /// published benchmarks have them.
