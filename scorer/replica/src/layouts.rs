@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_model::{CacheLayout, GroupNeeds};
+use proto_model::{CacheLayout, GroupNeeds, Trust};
 
 use crate::directory::{KnownPublisher, PublisherDirectory};
 
@@ -14,7 +14,8 @@ const PLACED_WITHIN: Duration = Duration::from_secs(2);
 pub enum InexactLayoutReason {
     /// What a hit needs of one of its groups is not known, so matches may be too long.
     UnknownGroup,
-    /// It has not announced a group that other publishers of the model have.
+    /// Some of its events were missed, and it has not announced a group that other publishers of the
+    /// model have.
     MissingGroup,
     /// No scorer has placed some of its tails or windows, so matches may be too short.
     WholeBlocksOnly,
@@ -39,7 +40,10 @@ impl KnownPublisher {
         let has_group = |number| {
             own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
         };
-        if !expected.iter().copied().all(has_group) {
+        // Engines of one model may have different groups, so only missed events make this a gap.
+        let status = self.status.as_ref();
+        let has_missed_events = status.is_none_or(|status| status.cursor.trust != Trust::Exact);
+        if has_missed_events && !expected.iter().copied().all(has_group) {
             return Some(InexactLayoutReason::MissingGroup);
         }
 
@@ -74,7 +78,7 @@ impl PublisherDirectory {
         self.layouts(model).any(|layout| layout.anchor == Some(0))
     }
 
-    /// The numbers of the groups that every publisher of the model should have announced.
+    /// The numbers of the groups that any publisher of the model has announced.
     pub fn expected_groups(&self, model: &str) -> Vec<u16> {
         let groups = self.layouts(model).flat_map(|layout| &layout.groups);
         groups

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use proto_api::ReplicaState;
 use proto_api::v1::{Trust, TrustReason};
 use proto_model::LearningPhase;
+use scorer_prompt::Engine;
 use scorer_replica::{InexactLayoutReason, KnownPublisher, PublisherDirectory, ReplicaContent};
 use tokio::time::Instant;
 
@@ -27,6 +28,8 @@ pub(crate) struct EngineTrust {
 /// The facts about a model's engines that the index does not have.
 pub(crate) struct EngineTrustEvidence<'a> {
     engines: &'a Engines,
+    /// The name of the model's settings.
+    base: &'a str,
     /// The stored name.
     model: &'a str,
     has_other_tokens: bool,
@@ -51,12 +54,13 @@ impl<'a> EngineTrustEvidence<'a> {
     /// `has_other_tokens`: the engines disagree with the scorer about the prompts that are scored.
     pub(crate) fn new(
         engines: &'a Engines,
-        base: &str,
+        base: &'a str,
         model: &'a str,
         has_other_tokens: bool,
     ) -> Self {
         Self {
             engines,
+            base,
             model,
             has_other_tokens,
             upper_bounds: UpperBoundScoreCheck::of(engines, base),
@@ -85,6 +89,13 @@ impl<'a> EngineTrustEvidence<'a> {
         self.other_hashes
             .as_ref()
             .is_some_and(|found| found.publishers.contains(&known.name))
+    }
+
+    fn is_sglang(&self, known: &KnownPublisher) -> bool {
+        let renderings = self.engines.renderings(self.base);
+        let described = renderings.rules_at(known.name.endpoint.address());
+        let configured = || self.engines.models.library().engine(self.base);
+        matches!(described.unwrap_or_else(configured), Engine::Sglang(_))
     }
 
     pub(crate) fn in_store(
@@ -124,6 +135,10 @@ impl<'a> TrustEvaluator<'a> {
             .upper_bounds
             .as_ref()
             .is_some_and(|bounds| bounds.applies_to(known.name.endpoint.address()));
+        // SGLang never announces a group.
+        let lacks_group = layout_gap == Some(InexactLayoutReason::MissingGroup)
+            && !is_upper_bound
+            && !self.basis.is_sglang(known);
 
         // The lowest trust counts, with the first reason. Pickers take `UpperBound` and `WholeBlocks` to
         // mean that none of the reasons above them applies.
@@ -138,7 +153,7 @@ impl<'a> TrustEvaluator<'a> {
             (Trust::Suspect, TrustReason::OtherHashes,  self.basis.has_other_hashes(known)),
             (Trust::Suspect, TrustReason::OtherTokens,  self.basis.has_other_tokens),
             (Trust::Suspect, TrustReason::UnknownGroup, layout_gap == Some(InexactLayoutReason::UnknownGroup)),
-            (Trust::Suspect, TrustReason::MissingGroup, layout_gap == Some(InexactLayoutReason::MissingGroup)),
+            (Trust::Suspect, TrustReason::MissingGroup, lacks_group),
             (Trust::Partial, TrustReason::MissedEvents, is_partial && phase.is_none()),
             (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
             (Trust::Partial, TrustReason::UnreportedBlocks, of_counters == Trust::Partial),

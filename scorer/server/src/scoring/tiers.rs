@@ -65,10 +65,6 @@ impl TierLookup<'_> {
             self.set_servable(plan, &keys, scored_endpoints);
         }
 
-        // A hybrid model also needs the states of its other groups.
-        if self.directory.is_hybrid(&plan.space.model) {
-            return;
-        }
         for tier in shared {
             self.extend_by_tier(plan, tier, &keys, scored_endpoints);
         }
@@ -82,10 +78,12 @@ impl TierLookup<'_> {
         keys: &[BlockKey],
         scored_endpoints: &mut Vec<ScoredEndpoint>,
     ) {
+        let model = &plan.space.model;
         let is_writer = |holder| {
-            let writer = self.directory.holder(holder);
-            writer
-                .is_some_and(|(known, _)| tier.has(&known.name) || known.name.endpoint.is_storage())
+            self.directory.holder(holder).is_some_and(|(known, _)| {
+                let is_in_tier = tier.has(&known.name) || known.name.endpoint.is_storage();
+                is_in_tier && self.can_share(Some(known), model)
+            })
         };
         let index = self.query.content.index();
         let ranges = index.ranges_on(keys, tier.medium, is_writer);
@@ -98,9 +96,12 @@ impl TierLookup<'_> {
         let reuse = ReuseLimits::of(self.source, plan, keys);
         let format = BlockFormat::from(&*plan.space);
         for scored in scored_endpoints {
-            if scored.format != Some(format) || !tier.has(&scored.publisher) {
+            let known = scored.slot.and_then(|slot| self.directory.in_slot(slot));
+            let is_reader = tier.has(&scored.publisher) && self.can_share(known, model);
+            if scored.format != Some(format) || !is_reader {
                 continue;
             }
+
             let continues =
                 |range: &&Range<u32>| (range.start..=range.end).contains(&scored.held.matched);
             if let Some(range) = ranges.iter().find(continues) {
@@ -110,6 +111,16 @@ impl TierLookup<'_> {
                 scored.score = self.basis.score(&scored.held, format.block_size);
             }
         }
+    }
+
+    /// An engine with several cache groups also needs their states, which a tier's events do not name. So
+    /// where a model has such engines, only those share blocks that have been seen to have one group.
+    fn can_share(&self, known: Option<&KnownPublisher>, model: &str) -> bool {
+        let has_one_group = |known: &KnownPublisher| {
+            let has_stored = !known.spaces.is_empty() && !known.name.endpoint.is_storage();
+            has_stored && known.layout(model).is_none()
+        };
+        !self.directory.is_hybrid(model) || known.is_some_and(has_one_group)
     }
 
     /// Sets how many blocks each endpoint could serve as a P2P source.
@@ -157,9 +168,16 @@ impl TierLookup<'_> {
         };
 
         for known in self.candidates.known(self.directory) {
-            if may_read(known, model, format) && is_new_reader(&known.name) {
+            if may_read(known, model, format)
+                && self.can_share(Some(known), model)
+                && is_new_reader(&known.name)
+            {
                 scored_endpoints.push(ScoredEndpoint::unmatched(known, Some(format)));
             }
+        }
+
+        if !self.can_share(None, model) {
+            return;
         }
 
         // Candidates that the store does not know are taken to be in the cluster of the others.

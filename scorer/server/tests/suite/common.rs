@@ -1,6 +1,7 @@
 //! A scorer on an embedded store, fed by hand.
 
 pub(crate) mod fleet;
+pub(crate) mod groups;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod routes;
@@ -224,6 +225,22 @@ impl World {
             messages: vec![message],
         }))
         .await
+    }
+
+    /// Publishes the first message that the index gets of an engine that was running already.
+    pub(crate) async fn join_late(
+        &self,
+        publisher: &Publisher,
+        space: &KeySpace,
+        changes: Vec<Change>,
+    ) {
+        let gap = Command::Gap {
+            publisher: publisher.clone(),
+            incarnation: None,
+            next: 5,
+        };
+        self.append(gap).await;
+        self.publish_at(publisher, space, 5, changes).await;
     }
 
     pub(crate) async fn append(&self, command: Command) -> Outcome {

@@ -1,6 +1,7 @@
 //! What engines do not reuse although it is there: hybrid models, drafting, the
 //! prompt's last token.
 
+use crate::common::groups::{group, publish_groups};
 use crate::common::grpc::serve;
 use crate::common::routes::Route;
 use crate::common::{World, publisher, reusable, space, stored, tokens};
@@ -8,66 +9,9 @@ use proto_api::v1::ListEndpointsRequest;
 use proto_api::v1::Trust;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{
-    CacheGroup, Change, Command, EngineHash, EventsCommand, Extras, GroupNeeds, KeySpace, Medium,
-    Message, Publisher, Timestamp,
-};
+use proto_model::{GroupNeeds, KeySpace, Medium};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use serde_json::json;
-
-/// The space of a group with such needs, in a model of blocks of 4 tokens.
-fn group(number: u16, needs: GroupNeeds) -> KeySpace {
-    KeySpace {
-        extras: Extras::Group(CacheGroup { number, needs }),
-        ..space("m", None, 4)
-    }
-}
-
-/// The engine's hashes of a prompt's blocks.
-fn hashes(prompt: &[u32]) -> Vec<EngineHash> {
-    match stored(&space("m", None, 4), prompt, Medium::Gpu) {
-        Change::Stored { blocks, .. } => blocks.iter().map(|block| block.hash).collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// The first message of an engine: full attention holds the whole prompt, and
-/// each group the blocks that are given with it, counted from 1.
-async fn publish(
-    world: &World,
-    engine: &Publisher,
-    prompt: &[u32],
-    groups: &[(KeySpace, &[usize])],
-) {
-    let full = space("m", None, 4);
-    let all = hashes(prompt);
-    let mut spaces = vec![full.clone()];
-    let mut changes = Vec::new();
-    for (space, blocks) in groups {
-        changes.push(Change::StoredByHash {
-            medium: Medium::Gpu,
-            group: space.group().expect("a group's space").number,
-            space: u16::try_from(spaces.len()).expect("few"),
-            hashes: blocks.iter().map(|block| all[block - 1]).collect(),
-        });
-        spaces.push(space.clone());
-    }
-    changes.push(stored(&full, prompt, Medium::Gpu));
-    let message = Message {
-        sequence: 0,
-        timestamp: Timestamp(1),
-        stream: None,
-        changes,
-    };
-    world
-        .append(Command::Events(EventsCommand {
-            publisher: engine.clone(),
-            model: "m".to_owned(),
-            spaces,
-            messages: vec![message],
-        }))
-        .await;
-}
 
 /// Tokens reused of each of the prompt's beginnings of 1, 2, ... blocks, with one
 /// more token behind.
@@ -92,7 +36,7 @@ async fn hybrid_reuse_ends_at_the_last_cached_state() {
     let (world, prompt) = (World::new().await, tokens(1, 24));
     let state = group(1, GroupNeeds::State);
     let engine = publisher("10.0.0.1:8000", 0);
-    publish(&world, &engine, &prompt, &[(state, &[2, 5])]).await;
+    publish_groups(&world, &engine, &prompt, &[(state, &[2, 5])]).await;
     assert_eq!(reused(&world, &prompt).await, [0, 8, 8, 8, 20, 20]);
 }
 
@@ -102,7 +46,7 @@ async fn sliding_window_reuse_needs_the_whole_window_cached() {
     // Six tokens: of the next token's window five are before it, in two blocks.
     let window = group(0, GroupNeeds::Window(6));
     let engine = publisher("10.0.0.1:8000", 0);
-    publish(&world, &engine, &prompt, &[(window, &[1, 4, 6, 7])]).await;
+    publish_groups(&world, &engine, &prompt, &[(window, &[1, 4, 6, 7])]).await;
     assert_eq!(reused(&world, &prompt).await, [4, 4, 4, 4, 4, 4, 28, 28]);
 }
 
@@ -115,7 +59,7 @@ async fn hybrid_reuse_needs_a_hit_in_every_cache_group() {
         (group(1, state), &[1, 2, 4, 5]),
         (group(3, window), &[1, 2, 3, 5, 6]),
     ];
-    publish(&world, &publisher("10.0.0.1", 0), &prompt, &groups).await;
+    publish_groups(&world, &publisher("10.0.0.1", 0), &prompt, &groups).await;
     assert_eq!(reused(&world, &prompt).await, [4, 4, 4, 4, 4, 4]);
 }
 
@@ -124,16 +68,15 @@ async fn reuse_is_limited_by_each_endpoints_own_cache_groups() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let (a, b) = (publisher("10.0.0.1", 0), publisher("10.0.0.2", 0));
     let state = group(1, GroupNeeds::State);
-    publish(&world, &a, &prompt, &[(state, &[3])]).await;
-    publish(&world, &b, &prompt, &[]).await;
+    publish_groups(&world, &a, &prompt, &[(state, &[3])]).await;
+    publish_groups(&world, &b, &prompt, &[]).await;
 
     let answer = world.score_tokens("m", prompt).await;
 
     let expected = [("10.0.0.2#0".into(), 16), ("10.0.0.1#0".into(), 12)];
     assert_eq!(reusable(&answer), expected);
-    // Events of the second one's state have never come.
     let trust: Vec<_> = answer.endpoints.iter().map(|each| each.trust()).collect();
-    assert_eq!(trust, [Trust::Suspect, Trust::Exact]);
+    assert_eq!(trust, [Trust::Exact, Trust::Exact]);
 }
 
 #[tokio::test]
@@ -141,7 +84,7 @@ async fn unknown_cache_group_kind_makes_trust_suspect() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let engine = publisher("10.0.0.1", 0);
     let unknown = group(1, GroupNeeds::Unknown);
-    publish(&world, &engine, &prompt, &[(unknown, &[])]).await;
+    publish_groups(&world, &engine, &prompt, &[(unknown, &[])]).await;
     let answer = world.score_tokens("m", prompt).await;
     assert_eq!(reusable(&answer), [("10.0.0.1#0".into(), 16)]);
     assert_eq!(answer.endpoints[0].trust(), Trust::Suspect);
@@ -155,7 +98,7 @@ async fn partial_blocks_missing_from_an_older_format_lower_trust() {
         block_size: 2,
         ..state.clone()
     };
-    publish(
+    publish_groups(
         &world,
         &publisher("10.0.0.1", 0),
         &prompt,
@@ -173,7 +116,7 @@ async fn speculative_routes_add_no_reuse_for_hybrid_models() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
     let (engine, unheard) = (publisher("10.0.0.1", 0), publisher("10.0.0.2", 0));
     let state = group(1, GroupNeeds::State);
-    publish(&world, &engine, &prompt[..8], &[(state, &[2])]).await;
+    publish_groups(&world, &engine, &prompt[..8], &[(state, &[2])]).await;
 
     let query = ScoreQuery {
         include_route_keys: true,
@@ -193,7 +136,7 @@ async fn speculative_routes_add_no_reuse_for_hybrid_models() {
 async fn endpoint_listing_does_not_count_cache_group_entries_as_blocks() {
     let (world, prompt) = (World::new().await, tokens(1, 16));
     let state = group(1, GroupNeeds::State);
-    publish(&world, &publisher("10.0.0.1", 0), &prompt, &[(state, &[2])]).await;
+    publish_groups(&world, &publisher("10.0.0.1", 0), &prompt, &[(state, &[2])]).await;
     let mut index = IndexClient::new(serve(&world).await);
     let page = index.list_endpoints(ListEndpointsRequest::default()).await;
     let listed = page.expect("a page").into_inner().endpoints;
@@ -212,7 +155,7 @@ async fn eagle_engines_recompute_the_last_matched_block() {
     };
     let world = World::with(config, ScorerSettings::default()).await;
     let prompt = tokens(1, 16);
-    publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+    publish_groups(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
 
     for (length, reused) in [(5, 0), (9, 4), (15, 8), (16, 8)] {
         let answer = world.score_tokens("m", prompt[..length].to_vec()).await;
@@ -246,7 +189,7 @@ async fn last_prompt_block_is_reusable_from_an_offload_tier() {
 #[tokio::test]
 async fn prompt_logprobs_request_reuses_no_tokens() {
     let (world, prompt) = (World::new().await, tokens(1, 17));
-    publish(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+    publish_groups(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
 
     for (mut body, reused) in [
         (json!({"logprobs": 1}), 16),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common_engine::EngineKind::{self, Sglang, Vllm};
 use proto_api::ScoreQuery;
-use proto_model::Medium;
+use proto_model::{GroupNeeds, Medium};
 use scorer_prompt::ModelLocation;
 use scorer_server::EngineSettings;
 use serde_json::json;
@@ -13,6 +13,7 @@ use serde_json::json;
 use super::described::{described, difference, until};
 use super::hits::decision;
 use super::{chat, model};
+use crate::common::groups::{group, publish_groups};
 use crate::common::trust::{agreed_trust, reason_of_miss};
 use crate::common::{World, publisher, space, stored, tokens};
 
@@ -92,6 +93,29 @@ async fn hybrid_cache_is_detected_from_model_config_or_engine_report() {
                 "{kind:?} {reported:?} {config}"
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn sglang_with_missed_events_is_not_expected_to_announce_the_groups_of_vllm() {
+    let world = world(r#"{"layer_types": ["sliding_attention", "full_attention"]}"#).await;
+    let space = space("m", None, 16);
+    world.forget(ENGINE).await;
+    let blocks = vec![stored(&space, &tokens(1, 32), Medium::Gpu)];
+    world.join_late(&publisher(ENGINE, 0), &space, blocks).await;
+
+    let window = [(group(1, GroupNeeds::Window(6)), &[1][..])];
+    publish_groups(&world, &publisher("10.0.0.3", 0), &tokens(2, 4), &window).await;
+
+    for (kind, reported, expected) in [
+        (Sglang, Some(true), BOUND),
+        (Sglang, Some(false), "partial learning"),
+        (Vllm, None, "suspect missing_group"),
+    ] {
+        describe(&world, kind, reported);
+        let answer = world.score_tokens("m", tokens(1, 33)).await;
+        let trust = agreed_trust(&world.scorer, &answer).remove(0);
+        assert_eq!(trust, expected, "{kind:?} {reported:?}");
     }
 }
 
