@@ -29,7 +29,7 @@ pub use keys::extras::{
     CacheSalt, ExtraKey, ExtraKeyRef, Lora, MediaItem, MultimodalKeyForm, PromptExtras,
     PromptExtrasRef, block_extras, event_extras,
 };
-pub use keys::group::{CacheGroup, GroupNeeds, marker_hash};
+pub use keys::group::{ATTENTION_ONLY_WEIGHT, CacheGroup, GroupNeeds, marker_hash};
 pub use keys::inner::{AT_BLOCK_END, PromptWithBlockKeys, inner_marker_key};
 pub use keys::layout::{CacheLayout, LayoutGroup};
 pub use keys::prompt::{Coverage, UnknowableReason, content_keys, engine_keys, sglang_keys};

@@ -270,6 +270,12 @@ impl PublisherDirectory {
         known.flat_map(|known| known.layouts.keys())
     }
 
+    /// Whether a publisher of the model has announced no group with markers.
+    pub fn has_publisher_without_layout(&self, model: &str) -> bool {
+        let known = self.models.get(model);
+        known.is_some_and(|known| known.serving > known.layouts.values().sum())
+    }
+
     #[inline]
     pub fn len(&self) -> usize {
         self.publishers.len()

@@ -16,6 +16,14 @@ use crate::{BlockKey, ContentChainHasher, EngineHash, KeySpace, LocalHash, Profi
 /// Seed that keeps markers apart from blocks.
 pub(super) const MARKER_SEED: u64 = 0x6d61_726b_6572;
 
+/// What a token is worth, as a share of a cache hit, if an engine holds its attention block but lacks the
+/// state or the window to resume there.
+///
+/// vLLM keeps a state or a window inside a prompt only when a second prompt branches off at that point. The
+/// second prompt is computed again, but all later ones hit. At another engine it would be a first prompt.
+/// Used as a mere tie-break, such blocks lose to small differences in load.
+pub const ATTENTION_ONLY_WEIGHT: f64 = 0.9;
+
 /// A KV-cache group, and what a cache hit needs of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CacheGroup {

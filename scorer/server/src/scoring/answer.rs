@@ -305,10 +305,8 @@ pub(crate) fn sort(scored_endpoints: &mut [ScoredEndpoint]) {
     // exploits.
     scored_endpoints.sort_by(|a, b| a.publisher.cmp(&b.publisher));
 
-    let tokens =
-        |scored: &ScoredEndpoint| u64::from(scored.held.matched) * u64::from(scored.block_size());
     scored_endpoints.sort_by(|a, b| {
         let score = b.score.partial_cmp(&a.score).unwrap_or(Ordering::Equal);
-        score.then_with(|| tokens(b).cmp(&tokens(a)))
+        score.then_with(|| b.matched_tokens().cmp(&a.matched_tokens()))
     });
 }

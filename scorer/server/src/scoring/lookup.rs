@@ -106,14 +106,8 @@ impl BestHolderSelector<'_> {
             for plan in plans {
                 source.fill(plan, &mut Warnings::default(), &mut workspace.keys);
                 for store in &stores {
-                    if store
-                        .content
-                        .directory()
-                        .has_markers_only(&plan.space.model)
-                    {
-                        let mut found = Vec::new();
-                        add_matches(&store.among_all(), plan, source, workspace, &mut found);
-                        self.add_matches(store, &found);
+                    if store.content.directory().is_hybrid(&plan.space.model) {
+                        self.add_hybrid(store, plan, source, workspace);
                     } else {
                         let LookupBuffers { keys, scratch } = workspace;
                         self.add(store, keys, plan.space.block_size, scratch);

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use proto_api::v1::{PrefixTrace, PromptRendering, RouteKeys, ScoreResponse};
 use proto_api::{Candidate, Failure, Input, PromptExtent, ScoreQuery, limits};
+use proto_model::ATTENTION_ONLY_WEIGHT;
 use scorer_prompt::Engine;
 
 use super::answer::{ScoredEndpoint, UnencodedScoreResponse, sort_and_limit};
@@ -420,19 +421,27 @@ fn keep_best_holders(
         )
     };
 
+    let matched_tokens = scored_endpoints.iter().map(ScoredEndpoint::matched_tokens);
+    let prompt_tokens = f64::from(matched_tokens.fold(answer.prompt_tokens.max(1), u32::max));
+    let worth = |scored: &ScoredEndpoint| {
+        let attention_only = f64::from(scored.attention_only_tokens()) / prompt_tokens;
+        scored.score + ATTENTION_ONLY_WEIGHT * attention_only
+    };
+
     let mut ranked: Vec<_> = scored_endpoints
         .iter()
         .map(|scored| (scored, tie(scored)))
         .collect();
     ranked.sort_by(|(one, one_tie), (other, other_tie)| {
-        other
-            .score
-            .total_cmp(&one.score)
-            .then(one_tie.cmp(other_tie))
+        let by_worth = worth(other).total_cmp(&worth(one));
+        by_worth.then(one_tie.cmp(other_tie))
     });
 
+    // Of equal scores, `min_by` takes the first.
+    let ranked = ranked.into_iter().map(|(scored, _)| scored);
+    let best_hit = ranked.clone().min_by(|a, b| b.score.total_cmp(&a.score));
     let mut best = HashSet::new();
-    for (scored, _) in ranked {
+    for scored in best_hit.into_iter().chain(ranked) {
         if best.len() < query.best_holders {
             best.insert(scored.publisher.endpoint.clone());
         }

@@ -119,11 +119,10 @@ impl PeerLookup {
             return Vec::new();
         }
 
-        let own_tokens = own
-            .iter()
-            .map(ScoredEndpoint::reusable_tokens)
-            .max()
-            .unwrap_or(0);
+        // A sample has a hybrid model's attention blocks, whether or not the peer can resume there.
+        let comparable_tokens =
+            |scored: &ScoredEndpoint| scored.reusable_tokens() + scored.attention_only_tokens();
+        let own_tokens = own.iter().map(comparable_tokens).max().unwrap_or(0);
         let mut scored_endpoints = Vec::new();
         for plan in &self.plans {
             let prompt = prompt_keys(plan, source);

@@ -14,6 +14,7 @@ mod grpc;
 mod grpc_connections;
 mod grpc_index;
 mod http;
+mod hybrid;
 mod key_sample;
 mod keying;
 mod large_answers;

@@ -8,7 +8,7 @@ use common_server::config::ValidationErrors;
 use common_server::diagnosis;
 use proto_api::v1::{KeySample, PeerEngines, PeerState, SampleKeysRequest, ScoreResponse};
 use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
-use proto_model::{LocalHash, Medium};
+use proto_model::{GroupNeeds, LocalHash, Medium};
 use scorer_server::{
     ModelSettings, ModelsSettings, SampleFailure, SampleSource, ScorerSettings, follow_peer,
     index_listing,
@@ -16,6 +16,7 @@ use scorer_server::{
 use serde_json::json;
 use tokio::time::sleep;
 
+use crate::common::groups::{group, publish_groups};
 use crate::common::{World, publisher, space, stored, tokens};
 
 fn prompt() -> Vec<u32> {
@@ -74,6 +75,21 @@ fn holders(answer: &ScoreResponse) -> String {
         .collect();
     names.sort_unstable();
     names.join(" ")
+}
+
+#[tokio::test]
+async fn peer_with_an_equal_hybrid_cache_matches_no_more_than_home() {
+    let home = World::new().await;
+    let no_state = [(group(1, GroupNeeds::State), &[][..])];
+    publish_groups(&home, &publisher("10.0.0.1", 0), &prompt(), &no_state).await;
+    add_peers(&home, &[("m", 4)]).await;
+
+    let question = [prompt(), tokens(2, 4_000)].concat();
+    let answer = home.score_tokens("m", question).await;
+
+    assert_eq!(answer.endpoints[0].matched_tokens, 8_192);
+    let at_peer = answer.peers[0].reusable_tokens;
+    assert!((4_096..=8_192).contains(&at_peer), "{at_peer}");
 }
 
 /// Gives each answer after its seconds, and then no more.

@@ -15,7 +15,7 @@ const MEDIA: usize = Medium::ALL.len();
 /// What an endpoint holds of a prompt, in blocks from the first one on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MatchedBlocks {
-    /// Matched blocks, including the prompt's last one.
+    /// Matched blocks, including the prompt's last one. With a hybrid model they end at the hit.
     pub(crate) matched: u32,
     /// Those blocks by their fastest medium.
     pub(crate) on: [u32; MEDIA],
@@ -31,6 +31,8 @@ pub(crate) struct MatchedBlocks {
     pub(crate) servable: u32,
     /// Reusable tokens on the GPU after the last whole block.
     pub(crate) tail_tokens: u32,
+    /// The attention blocks that events have announced. Only a hybrid model has more than `matched`.
+    pub(crate) attention: u32,
 }
 
 impl MatchedBlocks {
@@ -50,6 +52,7 @@ impl MatchedBlocks {
             within: Medium::ALL.map(|medium| found.full.prefix_within(medium)),
             reusable: found.reusable_blocks(),
             tail_tokens: found.tail_tokens,
+            attention: found.attention_blocks(),
             reusable_on: found.reusable.as_ref().map(by_medium).unwrap_or_default(),
             ..Self::default()
         }
@@ -102,7 +105,9 @@ impl MatchedBlocks {
     pub(crate) fn tokens(&self, block_size: u32) -> (u64, u64) {
         let tokens =
             |blocks: u32| u64::from(blocks) * u64::from(block_size) + u64::from(self.tail_tokens);
-        (tokens(self.reusable), tokens(self.matched))
+        let attention_tokens = u64::from(self.attention) * u64::from(block_size);
+        let matched_tokens = tokens(self.matched).max(attention_tokens);
+        (tokens(self.reusable), matched_tokens)
     }
 }
 

@@ -67,6 +67,21 @@ impl ScoredEndpoint {
         whole.saturating_add(self.held.tail_tokens)
     }
 
+    /// The cached prefix, including blocks that the engine cannot reuse. With `Profile::Text`, its bytes.
+    pub(crate) fn matched_tokens(&self) -> u32 {
+        let (_, matched) = self.held.tokens(self.block_size());
+        u32::try_from(matched).unwrap_or(u32::MAX)
+    }
+
+    /// As [`EndpointScore::attention_only_tokens`].
+    pub(crate) fn attention_only_tokens(&self) -> u32 {
+        if self.held.attention > self.held.matched {
+            self.matched_tokens().saturating_sub(self.reusable_tokens())
+        } else {
+            0
+        }
+    }
+
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
     pub(crate) fn has_incomplete_events(&self) -> bool {
         let identity = self.identity();
@@ -140,7 +155,10 @@ impl ScoredEndpoint {
 
         EndpointScore {
             matched_blocks: self.held.matched,
-            matched_tokens: tokens(self.held.matched).saturating_add(self.held.tail_tokens),
+            matched_tokens: match profile {
+                Profile::Text => 0,
+                _ => self.matched_tokens(),
+            },
             reusable_tokens: self.reusable_tokens(),
             by_medium: Some(MediumTokens {
                 gpu: gpu.saturating_add(self.held.tail_tokens),

@@ -1,20 +1,27 @@
 //! The endpoints that hold the most of a prompt, for a query with `best_holders`. They are chosen
 //! before any score is made, and then count as candidates. Among equals the query's own candidates come
 //! first, because every further endpoint costs scorer and caller time.
+//!
+//! With a hybrid model, attention blocks after the hit count too. The best hit is always among the chosen.
+
+mod draw;
+mod hybrid;
+
+use std::cmp::Ordering;
 
 use hashbrown::HashSet;
 use proto_api::{Candidate, ScoreQuery};
-use proto_model::{BlockKey, Endpoint, Holder, Medium};
+use proto_model::{ATTENTION_ONLY_WEIGHT, BlockKey, Endpoint, Medium};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use scorer_index::{Match, PrefixIndex, Scratch, TiedHolders};
-use scorer_replica::ReplicaContent;
+use scorer_index::{Match, Scratch, TiedHolders};
 
-use super::index_query::{HolderMatch, IndexQuery};
+use super::index_query::IndexQuery;
 use crate::candidates::CandidateSet;
 use crate::engines::Rendering;
 use crate::settings::Weights;
 use crate::view::IndexReadView;
+use draw::HolderDraw;
 
 pub(crate) struct BestHolderSelector<'a> {
     query: &'a ScoreQuery,
@@ -22,34 +29,36 @@ pub(crate) struct BestHolderSelector<'a> {
     rendering: Option<&'a Rendering>,
     weights: Weights,
     ties: SmallRng,
-    /// From each lookup, one endpoint more than was asked for.
+    /// From each draw, one endpoint more than was asked for.
     found: Vec<RankedHolder>,
 }
 
 struct RankedHolder {
-    /// Matched tokens, weighted by medium.
-    worth: f64,
-    /// Whether it belongs to the query's own candidates, which come first among equal matches.
-    is_named: bool,
+    rating: MatchRating,
     /// Orders the remaining ties at random.
     tie: u32,
-    blocks: u32,
     endpoint: Endpoint,
 }
 
 /// What holders with equal matches have in common.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq)]
 struct MatchRating {
+    /// Matched tokens, weighted by medium. With a hybrid model they end at the hit.
+    hit: f64,
+    /// `hit`, plus the worth of the attention blocks that follow it.
     worth: f64,
     blocks: u32,
     /// Whether the holders belong to the query's own candidates.
     is_named: bool,
 }
 
+/// One of the two orders of ratings, best first. They differ only with a hybrid model.
+type Order = fn(&MatchRating, &MatchRating) -> Ordering;
+
 pub(crate) struct BestCandidates {
     /// The query's candidates, followed by the best holders that they lack.
     pub(crate) candidates: Vec<Candidate>,
-    /// The matched blocks of the next best holder.
+    /// The matched blocks of the best hit that is left out.
     pub(crate) unlisted_blocks: u32,
 }
 
@@ -108,132 +117,89 @@ impl<'a> BestHolderSelector<'a> {
 
         let ties = index.lookup_ties(keys, scratch);
         runs.extend(ties.map(|(found, holders)| (self.rate(&found, block_size, false), holders)));
-        self.draw(runs, content);
-    }
 
-    /// As [`Self::add`], from the matches of all holders.
-    pub(super) fn add_matches(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch<'_>]) {
-        let mut runs = Vec::new();
-        for found in matches {
-            let is_named = named
-                .filter
-                .as_ref()
-                .is_some_and(|filter| filter.contains(&found.holder));
-            let rating = self.rate(&found.full, found.space.block_size, is_named);
-            runs.push((rating, TiedHolders::one(found.holder)));
-        }
-
-        runs.sort_by_key(|(rating, _)| !rating.is_named);
-        self.draw(runs, named.content);
+        let directory = content.directory();
+        let mut draw = HolderDraw::new(self.query, self.rendering, index, &directory);
+        draw.take_best(&mut runs, MatchRating::by_worth, &mut self.ties);
+        self.keep(&draw);
     }
 
     fn rate(&self, found: &Match, block_size: u32, is_named: bool) -> MatchRating {
-        let weighted = |medium| self.weights.get(medium) * f64::from(found.fastest_on(medium));
-        let weighted_blocks: f64 = Medium::ALL.into_iter().map(weighted).sum();
+        let tokens = self.weighted_tokens(found, block_size);
         MatchRating {
-            worth: weighted_blocks * f64::from(block_size),
             blocks: found.blocks,
             is_named,
+            ..MatchRating::of(tokens, tokens)
         }
     }
 
-    /// Takes endpoints from the best runs of holders, at random among equals, until there is one more
-    /// than was asked for.
-    fn draw(&mut self, mut runs: Vec<(MatchRating, TiedHolders)>, content: &ReplicaContent) {
-        // The sort is stable, so the named ones stay first among equals.
-        runs.sort_by(|(a, _), (b, _)| b.worth.total_cmp(&a.worth).then(b.blocks.cmp(&a.blocks)));
+    fn weighted_tokens(&self, found: &Match, block_size: u32) -> f64 {
+        let weighted = |medium| self.weights.get(medium) * f64::from(found.fastest_on(medium));
+        let weighted_blocks: f64 = Medium::ALL.into_iter().map(weighted).sum();
+        weighted_blocks * f64::from(block_size)
+    }
 
-        let directory = content.directory();
-        let mut listed = HashSet::with_capacity(self.query.best_holders.min(directory.len()) + 1);
-        for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
-            let (rating, _) = equal[0];
-            let mut tied = EquallyRatedHolders::new(equal.iter().map(|(_, holders)| *holders));
-
-            while let Some(holder) = tied.draw(content.index(), &mut self.ties) {
-                if listed.len() > self.query.best_holders {
-                    return;
-                }
-                if let Some((known, _)) = directory.holder(holder)
-                    && self
-                        .rendering
-                        .is_none_or(|rendering| rendering.covers(known.name.endpoint.address()))
-                    && !known.name.endpoint.is_storage()
-                    && listed.insert(&known.name.endpoint)
-                {
-                    self.found.push(RankedHolder {
-                        worth: rating.worth,
-                        is_named: rating.is_named,
-                        tie: self.ties.random(),
-                        blocks: rating.blocks,
-                        endpoint: known.name.endpoint.clone(),
-                    });
-                }
-            }
-        }
+    fn keep(&mut self, draw: &HolderDraw<'_>) {
+        let ranked = draw.best_of_each_endpoint().map(|drawn| RankedHolder {
+            rating: drawn.rating,
+            tie: self.ties.random(),
+            endpoint: drawn.endpoint.clone(),
+        });
+        self.found.extend(ranked);
     }
 
     pub(crate) fn into_candidates(mut self) -> BestCandidates {
-        self.found.sort_by(|a, b| {
-            b.worth
-                .total_cmp(&a.worth)
-                .then(b.is_named.cmp(&a.is_named))
-                .then(a.tie.cmp(&b.tie))
-        });
-
-        // An endpoint may have matched in several lookups.
-        let mut listed = HashSet::with_capacity(self.found.len());
-        let mut best = self
-            .found
-            .iter()
-            .filter(|holding| listed.insert(&holding.endpoint));
+        self.found
+            .sort_by(|a, b| a.compare(b, MatchRating::by_worth));
+        let by_hit = |a: &&RankedHolder, b: &&RankedHolder| a.compare(b, MatchRating::by_hit);
+        let best_hit = self.found.iter().min_by(by_hit);
 
         let mut candidates = self.query.candidates.clone();
         // A holder that the query names is not added again, unless its other ranks would be missing.
         let names_ranks = candidates.iter().any(|named| named.rank().is_some());
-        for holding in best.by_ref().take(self.query.best_holders) {
-            if !holding.is_named || names_ranks {
+        // An endpoint may have been drawn several times.
+        let mut listed = HashSet::with_capacity(self.found.len());
+        for holding in best_hit.into_iter().chain(&self.found) {
+            if listed.len() < self.query.best_holders
+                && listed.insert(&holding.endpoint)
+                && (!holding.rating.is_named || names_ranks)
+            {
                 candidates.push(Candidate::from(holding.endpoint.clone()));
             }
         }
 
+        let unlisted = self.found.iter();
+        let unlisted = unlisted.filter(|holding| !listed.contains(&holding.endpoint));
         BestCandidates {
             candidates,
-            unlisted_blocks: best.next().map_or(0, |next| next.blocks),
+            unlisted_blocks: unlisted.min_by(by_hit).map_or(0, |next| next.rating.blocks),
         }
     }
 }
 
-/// All holders with one rating that have not been drawn yet.
-struct EquallyRatedHolders {
-    groups: Vec<TiedHolders>,
-    largest_group: usize,
+impl RankedHolder {
+    fn compare(&self, other: &Self, order: Order) -> Ordering {
+        order(&self.rating, &other.rating)
+            .then(other.rating.is_named.cmp(&self.rating.is_named))
+            .then(self.tie.cmp(&other.tie))
+    }
 }
 
-impl EquallyRatedHolders {
-    fn new(groups: impl Iterator<Item = TiedHolders>) -> Self {
-        let groups: Vec<_> = groups.collect();
-        let largest_group = groups.iter().map(TiedHolders::len).fold(1, usize::max);
+impl MatchRating {
+    /// Both are weighted tokens from the prompt's start.
+    fn of(hit: f64, attention: f64) -> Self {
         Self {
-            groups,
-            largest_group,
+            hit,
+            worth: hit + ATTENTION_ONLY_WEIGHT * (attention - hit).max(0.0),
+            ..Self::default()
         }
     }
 
-    /// A position that its group lacks is drawn again, so all holders have the same chance.
-    fn draw(&mut self, index: &PrefixIndex, random: &mut SmallRng) -> Option<Holder> {
-        while !self.groups.is_empty() {
-            let number = random.random_range(0..self.groups.len());
-            let position = random.random_range(0..self.largest_group);
-            let group = &mut self.groups[number];
+    fn by_worth(&self, other: &Self) -> Ordering {
+        other.worth.total_cmp(&self.worth)
+    }
 
-            if group.is_empty() {
-                self.groups.swap_remove(number);
-            } else if position < group.len()
-                && let Some(holder) = index.take_tied(group, position)
-            {
-                return Some(holder);
-            }
-        }
-        None
+    fn by_hit(&self, other: &Self) -> Ordering {
+        other.hit.total_cmp(&self.hit).then(self.by_worth(other))
     }
 }

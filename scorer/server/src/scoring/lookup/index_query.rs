@@ -37,6 +37,14 @@ impl<'a> IndexQuery<'a> {
         view.contents().iter().map(query).collect()
     }
 
+    /// The same query among other holders.
+    pub(crate) fn among(&self, holders: HolderFilter) -> Self {
+        Self {
+            content: self.content,
+            filter: Some(holders),
+        }
+    }
+
     /// The same query among all holders.
     pub(crate) fn among_all(&self) -> Self {
         Self {
@@ -51,8 +59,10 @@ pub(crate) struct HolderMatch<'a> {
     pub(crate) holder: Holder,
     /// The space in which it matched.
     pub(crate) space: &'a KeySpace,
-    /// All matched blocks, including the prompt's last one.
+    /// All matched blocks, including the prompt's last one. With a hybrid model they end at the hit.
     pub(crate) full: Match,
+    /// A hybrid model's whole match of attention blocks, with or without a state or a window.
+    pub(crate) attention: Option<Match>,
     /// The matched blocks that the engine will reuse; `None` if there are none.
     pub(crate) reusable: Option<Match>,
     /// Reusable tokens after the last whole block.
@@ -63,6 +73,12 @@ impl HolderMatch<'_> {
     /// Blocks that the engine will not compute again.
     pub(crate) fn reusable_blocks(&self) -> u32 {
         self.reusable.map_or(0, |reusable| reusable.blocks)
+    }
+
+    /// The matched blocks, and the attention blocks that follow a hybrid model's hit.
+    pub(crate) fn attention_blocks(&self) -> u32 {
+        let attention = self.attention.map_or(0, |attention| attention.blocks);
+        attention.max(self.full.blocks)
     }
 
     /// Reusable and matched tokens, by which matches are compared.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, CacheLayout, GroupNeeds, Holder, LayoutGroup, Medium, Source, Trust};
-use scorer_index::{Match, Scratch};
+use scorer_index::{Match, Scratch, TiedHolders};
 use scorer_replica::{KnownPublisher, PublisherDirectory};
 
 use super::index_query::{HolderMatch, IndexQuery};
@@ -71,34 +71,76 @@ impl<'plan> LayoutLookup<'_, 'plan> {
         hits
     }
 
-    /// Appends the matches to `found`. Only blocks that an engine can continue from count as matched.
+    /// Appends the matches to `found`. Only blocks that an engine can continue from count as matched, and
+    /// the whole match is kept beside them.
     pub(super) fn cut_to_hits(
         &self,
         matches: Vec<HolderMatch<'plan>>,
         hits: HashMap<Holder, usize>,
         found: &mut Vec<HolderMatch<'plan>>,
     ) {
-        let mut prefixes = HashMap::new();
+        let mut uncut = HashMap::with_capacity(hits.len());
         for one in matches {
             if hits.contains_key(&one.holder) {
-                prefixes.extend(one.reusable.map(|prefix| (one.holder, prefix)));
+                uncut.insert(one.holder, (one.full, one.reusable));
             } else {
                 found.push(one);
             }
         }
 
+        let directory = self.query.content.directory();
         let block_size = self.plan.space.block_size.max(1) as usize;
-        for (holder, tokens) in hits.into_iter().filter(|(_, tokens)| *tokens > 0) {
+        for (holder, tokens) in hits {
+            let (attention, prefix) = uncut.remove(&holder).unzip();
+
+            // A request that bypasses the cache does not make the engine keep a state.
+            let is_confirmed = matches!(directory.holder(holder), Some((_, Source::Confirmed)));
+            let attention = attention.filter(|_| is_confirmed && !self.reuse.bypasses_cache);
+            if tokens == 0 && attention.is_none() {
+                continue;
+            }
+
             let without_blocks = || Match::on_gpu(holder, (tokens / block_size) as u32);
-            let full = prefixes.remove(&holder).unwrap_or_else(without_blocks);
+            let full = prefix.flatten().unwrap_or_else(without_blocks);
             found.push(HolderMatch {
                 holder,
                 space: &self.plan.space,
                 full,
+                attention,
                 reusable: Some(full),
                 tail_tokens: (tokens % block_size) as u32,
             });
         }
+    }
+
+    /// The lengths at which holders of at most `blocks` attention blocks may have a hit, longest first, each
+    /// with the holders that have one group's state or window there. The cost does not grow with the holders.
+    /// `None` if the layout has no such group under this plan.
+    pub(super) fn possible_hits<'s>(
+        &'s self,
+        layout: &CacheLayout,
+        blocks: u32,
+        scratch: &'s mut Scratch,
+    ) -> Option<impl Iterator<Item = (usize, Vec<TiedHolders>)> + use<'s>> {
+        let ends_every_hit =
+            |group: &&LayoutGroup| matches!(group.needs, GroupNeeds::State | GroupNeeds::Window(_));
+        let groups = layout.known_groups().filter(ends_every_hit);
+        let group = *groups.max_by_key(|group| group.needs)?;
+        if !self.applies(layout, &Match::on_gpu(Holder(0), 0)) {
+            return None;
+        }
+
+        // A tail can reach into the next block.
+        let anchor = self.plan.space.block_size;
+        let blocks = (blocks as usize + 1).saturating_sub(self.reuse.drops_last.into());
+        let before_next_block = (blocks * anchor as usize).saturating_sub(1);
+        let longest = before_next_block.min(self.longest_hit());
+
+        let alignment = layout.alignment(anchor) as usize;
+        let lengths = (1..=longest / alignment).rev().map(move |n| n * alignment);
+        let mut markers = PromptMarkers::new(self.keyed_prompt(), anchor, true, scratch);
+        let with_holders = lengths.map(move |length| (length, markers.tied_before(&group, length)));
+        Some(with_holders.filter(|(_, tied)| !tied.is_empty()))
     }
 
     /// An engine that computes its window again announces no group for it, and takes no hit that lies
@@ -148,8 +190,7 @@ impl<'plan> LayoutLookup<'_, 'plan> {
             };
             let layout = known.layout(model);
 
-            // An engine without events has groups, like the other engines of its model.
-            if source != Source::Confirmed && (layout.is_some() || known.is_routed_only()) {
+            if is_route_to_hybrid_engine(known, source, model) {
                 hits.insert(full.holder, 0);
             } else if let Some(layout) = layout.filter(|layout| self.applies(layout, &full)) {
                 let blocks = reused_blocks(&full, ends);
@@ -240,6 +281,15 @@ impl<'plan> LayoutLookup<'_, 'plan> {
             keys: self.keys,
         }
     }
+}
+
+/// `model` must be hybrid. An engine without events is taken to have groups, like the others.
+pub(super) fn is_route_to_hybrid_engine(
+    known: &KnownPublisher,
+    source: Source,
+    model: &str,
+) -> bool {
+    source != Source::Confirmed && (known.layout(model).is_some() || known.is_routed_only())
 }
 
 fn reused_blocks(full: &Match, ends: &HashMap<Holder, usize>) -> usize {

@@ -1,13 +1,14 @@
 //! Looks a prompt up in the further KV-cache groups of a hybrid model, such as sliding-window
 //! layers. The index entry for a block of such a group is called a marker. Positions are in tokens.
 
+use std::iter;
 use std::ops::Range;
 
 use hashbrown::HashMap;
 use proto_model::{
     BlockKey, Holder, KeySpace, LayoutGroup, PromptWithBlockKeys, Scope, inner_marker_key,
 };
-use scorer_index::Scratch;
+use scorer_index::{Scratch, TiedHolders};
 
 use super::index_query::IndexQuery;
 use crate::models::PreparedPrompt;
@@ -83,6 +84,36 @@ impl<'a> PromptMarkers<'a> {
 
         let ends = (0..needed).map(|before| end - before * group.block_size as usize);
         self.held_in_a_row(group, ends)
+    }
+
+    /// Among all holders, those that have what the group needs for a hit that ends at `end`, and perhaps some
+    /// more: of the earlier blocks, only those count that end with an attention block.
+    pub(super) fn tied_before(&mut self, group: &LayoutGroup, end: usize) -> Vec<TiedHolders> {
+        let index = self.keyed.query.content.index();
+        let size = group.block_size as usize;
+        let tail_size = (group.tail_size < group.block_size).then_some(group.tail_size);
+
+        let mut tied = Vec::new();
+        for last_size in iter::once(group.block_size).chain(tail_size) {
+            let last = self.key(group.number, last_size, end);
+            let is_held = |key: &BlockKey| index.lookup_ties(&[*key], self.scratch).count() > 0;
+            let Some(last) = last.filter(is_held) else {
+                continue;
+            };
+
+            let mut keys = vec![last];
+            for before in 1..group.needs.blocks(end / size, group.block_size).len() {
+                let end = end - before * size;
+                if end.is_multiple_of(self.anchor as usize) {
+                    keys.extend(self.key(group.number, group.block_size, end));
+                }
+            }
+
+            let ties = index.lookup_ties(&keys, self.scratch);
+            let whole = ties.filter(|(found, _)| found.blocks as usize == keys.len());
+            tied.extend(whole.map(|(_, holders)| holders));
+        }
+        tied
     }
 
     /// The holder's whole blocks in a group of full attention, up to `within`.

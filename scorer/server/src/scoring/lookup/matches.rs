@@ -45,6 +45,7 @@ pub(super) fn add_matches<'plan>(
         holder: full.holder,
         space: &plan.space,
         full,
+        attention: None,
         reusable: Some(full),
         tail_tokens: 0,
     }));

@@ -1,0 +1,245 @@
+//! Engines of a hybrid model: attention blocks without a state or a window, and pools whose engines have
+//! different cache groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto_api::v1::{EndpointScore, ScoreResponse, Trust, TrustReason};
+use proto_api::{Input, ScoreQuery};
+use proto_model::{ATTENTION_ONLY_WEIGHT, GroupNeeds, Medium};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use scorer_server::{ModelsSettings, ScorerSettings, SharedTierSettings};
+use serde_json::json;
+
+use crate::common::groups::{group, publish_groups};
+use crate::common::routes::Route;
+use crate::common::{World, publisher, space, stored, tokens};
+
+/// Of 4 tokens each.
+const PROMPT_BLOCKS: usize = 12;
+
+fn prompt() -> Vec<u32> {
+    tokens(1, 4 * PROMPT_BLOCKS as u32 + 1)
+}
+
+fn query() -> ScoreQuery {
+    ScoreQuery::new("m", Input::Tokens(prompt()))
+}
+
+fn best_holders(best_holders: usize, seed: u64) -> ScoreQuery {
+    ScoreQuery {
+        best_holders,
+        seed,
+        ..query()
+    }
+}
+
+/// The engine has so many attention blocks of the prompt, and a state after each of `states`.
+async fn holds(world: &World, address: &str, blocks: usize, states: &[usize]) {
+    let groups = [(group(1, GroupNeeds::State), states)];
+    let engine = publisher(address, 0);
+    publish_groups(world, &engine, &prompt()[..4 * blocks], &groups).await;
+}
+
+/// `(address, reusable tokens, matched tokens)`
+fn matches(answer: &ScoreResponse) -> Vec<(&str, u32, u32)> {
+    let rows = answer.endpoints.iter();
+    rows.map(|row| {
+        (
+            row.address.as_str(),
+            row.reusable_tokens,
+            row.matched_tokens,
+        )
+    })
+    .collect()
+}
+
+#[tokio::test]
+async fn attention_blocks_without_a_state_are_listed_after_all_hits() {
+    let world = World::new().await;
+    holds(&world, "a", 6, &[]).await;
+    holds(&world, "b", 10, &[]).await;
+    holds(&world, "c", 1, &[1]).await;
+    holds(&world, "d", 8, &[1]).await;
+
+    let answer = world.score(query()).await.unwrap();
+
+    let expected = [("d", 4, 32), ("c", 4, 4), ("b", 0, 40), ("a", 0, 24)];
+    assert_eq!(matches(&answer), expected);
+    let rows = || answer.endpoints.iter();
+    let attention_only = rows().map(EndpointScore::attention_only_tokens);
+    assert_eq!(Vec::from_iter(attention_only), [28, 0, 40, 24]);
+
+    // Pickers up to 0.4.0 take these two for the hit.
+    let hits = rows().map(|row| (row.matched_blocks, row.score > 0.0));
+    let expected = [(1, true), (1, true), (0, false), (0, false)];
+    assert_eq!(Vec::from_iter(hits), expected);
+}
+
+#[tokio::test]
+async fn attention_blocks_do_not_count_for_a_request_that_bypasses_the_cache() {
+    let world = World::new().await;
+    holds(&world, "a", 8, &[2]).await;
+
+    let body = json!({"prompt": prompt(), "prompt_logprobs": 0});
+    let query = ScoreQuery::new("m", Input::Completion(body.to_string().into()));
+
+    assert_eq!(world.score(query).await.unwrap().endpoints, []);
+}
+
+#[tokio::test]
+async fn best_holders_include_the_best_hit_beside_longer_attention_matches() {
+    let world = World::new().await;
+    for number in 0..30 {
+        holds(&world, &format!("long-{number}"), 10, &[]).await;
+    }
+    holds(&world, "best", 4, &[4]).await;
+    holds(&world, "second", 3, &[3]).await;
+
+    let mut seen = BTreeSet::new();
+    for seed in 1..=200 {
+        let answer = world.score(best_holders(3, seed)).await.unwrap();
+        let listed = matches(&answer);
+
+        assert_eq!(listed[0], ("best", 16, 16));
+        assert_eq!(listed.len(), 3);
+        assert!(listed[1..].iter().all(|(_, _, matched)| *matched == 40));
+        assert_eq!(answer.unlisted_blocks, Some(3));
+        seen.extend(listed.iter().map(|(address, ..)| (*address).to_owned()));
+    }
+    assert_eq!(seen.len(), 31, "equal holders are drawn at random");
+}
+
+/// Engines with states, with windows and with one group. Most fleets have only a few kinds of cache, so that
+/// many holders are equal.
+async fn drawn_fleet(random: &mut SmallRng) -> World {
+    let world = World::new().await;
+    let needs = [GroupNeeds::State, GroupNeeds::Window(6)];
+    let usual_needs = needs[random.random_range(0..2)];
+    let is_mixed = random.random_bool(0.3);
+    let shared_blocks = random.random_range(1..PROMPT_BLOCKS);
+    let marker_chance = [0.0, 0.1, 0.5, 1.0][random.random_range(0..4)];
+
+    for number in 0..random.random_range(1..40) {
+        let blocks = if random.random_bool(0.7) {
+            shared_blocks
+        } else {
+            random.random_range(1..=PROMPT_BLOCKS)
+        };
+        let mut markers =
+            |_| Vec::from_iter((1..=blocks).filter(|_| random.random_bool(marker_chance)));
+        let [first, second] = [1, 2].map(&mut markers);
+
+        let groups = match random.random_range(0..8) {
+            0 if is_mixed => Vec::new(),
+            1 if is_mixed => vec![
+                (group(1, needs[0]), &first[..]),
+                (group(2, needs[1]), &second),
+            ],
+            _ => vec![(group(1, usual_needs), &first[..])],
+        };
+        let engine = publisher(&format!("10.0.0.{}", number / 2), number % 2);
+        publish_groups(&world, &engine, &prompt()[..4 * blocks], &groups).await;
+
+        if random.random_bool(0.2) {
+            let with_keys = ScoreQuery {
+                include_route_keys: true,
+                ..query()
+            };
+            let keys = world.score(with_keys).await.unwrap().route_keys.remove(0);
+            world.record(&engine, Route::speculative(keys.keys)).await;
+        }
+    }
+    world
+}
+
+/// By endpoint: the best hit of its ranks, and the best worth.
+fn ratings(answer: &ScoreResponse) -> BTreeMap<&str, (u32, f64)> {
+    let mut ratings = BTreeMap::<_, (u32, f64)>::new();
+    for row in &answer.endpoints {
+        let attention = ATTENTION_ONLY_WEIGHT * f64::from(row.attention_only_tokens());
+        let (hit, worth) = ratings.entry(row.address.as_str()).or_default();
+        *hit = row.reusable_tokens.max(*hit);
+        *worth = worth.max(f64::from(row.reusable_tokens) + attention);
+    }
+    ratings
+}
+
+#[tokio::test]
+async fn best_holders_of_drawn_hybrid_fleets_agree_with_the_whole_answer() {
+    for seed in 1..=150 {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let world = drawn_fleet(random).await;
+        let count = random.random_range(1..6);
+
+        let whole = world.score(query()).await.unwrap();
+        let best = world.score(best_holders(count, seed)).await.unwrap();
+
+        let listed = ratings(&best);
+        let mut unlisted = ratings(&whole);
+        assert_eq!(listed.len(), count.min(unlisted.len()), "seed {seed}");
+        unlisted.retain(|address, _| !listed.contains_key(address));
+
+        let unlisted_hit = unlisted.values().map(|(hit, _)| *hit).max().unwrap_or(0);
+        let best_hit = listed.values().map(|(hit, _)| *hit).max().unwrap();
+        assert!(best_hit >= unlisted_hit, "seed {seed}");
+        assert_eq!(best.unlisted_blocks, Some(unlisted_hit / 4), "seed {seed}");
+
+        let unlisted_worth = unlisted
+            .values()
+            .map(|(_, worth)| *worth)
+            .fold(0.0, f64::max);
+        let outranked = listed.values().filter(|(_, worth)| *worth < unlisted_worth);
+        let outranked_hits = Vec::from_iter(outranked.map(|(hit, _)| *hit));
+        assert!(
+            outranked_hits.is_empty() || outranked_hits == [best_hit],
+            "seed {seed}: {listed:?}, {unlisted:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn missing_cache_group_lowers_trust_only_after_missed_events() {
+    let world = World::new().await;
+    let full = space("m", None, 4);
+    let blocks = || vec![stored(&full, &prompt(), Medium::Gpu)];
+    world.publish(&publisher("cold", 0), &full, blocks()).await;
+    world
+        .join_late(&publisher("warm", 0), &full, blocks())
+        .await;
+
+    holds(&world, "other-groups", 2, &[2]).await;
+
+    let answer = world.score(query()).await.unwrap();
+    let rows = answer.endpoints.iter();
+    let trust = rows.map(|row| (row.address.as_str(), row.trust(), row.trust_reason()));
+    let expected = [
+        ("cold", Trust::Exact, TrustReason::Unspecified),
+        ("warm", Trust::Suspect, TrustReason::MissingGroup),
+        ("other-groups", Trust::Exact, TrustReason::Unspecified),
+    ];
+    assert_eq!(Vec::from_iter(trust), expected);
+}
+
+#[tokio::test]
+async fn shared_tier_serves_engines_with_one_group_beside_a_hybrid_engine() {
+    let settings = ScorerSettings {
+        shared_tiers: vec![SharedTierSettings {
+            medium: "disk".to_owned(),
+            endpoints: Vec::new(),
+        }],
+        ..ScorerSettings::default()
+    };
+    let world = World::with(ModelsSettings::default(), settings).await;
+    let full = space("m", None, 4);
+    for (address, length, medium) in [("writer", 40, Medium::Disk), ("reader", 4, Medium::Gpu)] {
+        let blocks = vec![stored(&full, &prompt()[..length], medium)];
+        world.publish(&publisher(address, 0), &full, blocks).await;
+    }
+
+    holds(&world, "hybrid", 2, &[2]).await;
+
+    let answer = world.score(query()).await.unwrap();
+    let expected = [("reader", 40, 40), ("writer", 40, 40), ("hybrid", 8, 8)];
+    assert_eq!(matches(&answer), expected);
+}
