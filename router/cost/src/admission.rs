@@ -57,7 +57,7 @@ const PRIORITY_FACTOR: u32 = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConversationToAdmit {
     pub prompt_tokens: u32,
-    /// The most of them that any engine holds.
+    /// The most of them that occupy any engine's cache, whether or not that engine can reuse them.
     pub cached_tokens: u32,
     pub priority: i32,
 }

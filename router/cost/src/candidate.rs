@@ -18,6 +18,9 @@ pub struct Candidate {
     pub reusable_tokens: u32,
     /// The same as a share of the prompt, weighted by cache tier: 0 to 1.
     pub prefix: f64,
+    /// Tokens after `reusable_tokens` of which a hybrid model's engine holds only the attention blocks. It
+    /// computes them again, but then keeps the state or the window that later requests need.
+    pub attention_only_tokens: u32,
     /// The endpoint has computed most of that prefix already, and has done so for another conversation.
     pub has_shared_prefix: bool,
     pub sharing: PrefixSharing,
@@ -44,6 +47,12 @@ pub struct PrefixSharing {
 }
 
 impl Candidate {
+    /// Tokens of the prompt that occupy its cache, whether or not it can reuse them.
+    pub fn matched_tokens(&self) -> u32 {
+        self.reusable_tokens
+            .saturating_add(self.attention_only_tokens)
+    }
+
     /// All requests there, whoever has sent them.
     pub(crate) fn requests(&self) -> f64 {
         self.others() as f64 + f64::from(self.in_flight.requests)

@@ -27,6 +27,7 @@
 //! The fleet study (`docs/benchmarks/README.md`) shows whether a term helps. Its figures for a seed depend
 //! on the order of the floating-point operations, so add a new term at the end of its sum.
 
+mod attention;
 mod fetch;
 pub(crate) mod peer;
 mod pool_means;
@@ -80,7 +81,8 @@ pub struct Cost {
     pub compute: f64,
     /// Decoding in a larger batch.
     pub decode: f64,
-    /// The KV capacity that the request takes from other conversations and requests.
+    /// The KV capacity that the request takes from other conversations and requests. With a hybrid model,
+    /// also the hits that later requests lose because the engine with the attention blocks keeps no state.
     pub displace: f64,
 }
 
@@ -111,7 +113,7 @@ struct CandidateCostCalculator<'a> {
     /// What is the same at all candidates, such as the prompt's length.
     model: &'a RequestCostModel<'a>,
     candidate: &'a Candidate,
-    /// Tokens of the prompt that the candidate must compute or fetch.
+    /// The candidate's entry of [`RequestCostModel::missing`].
     missing_tokens: f64,
     /// The candidate's entry of [`RequestCostModel::copy_seconds`].
     copy_seconds: f64,
@@ -223,6 +225,11 @@ impl CandidateCostCalculator<'_> {
         let seconds = self.model.seconds(self.model.new_tokens)
             + self.model.copy_weight * self.copy_seconds
             - self.fetch_saving.compute_seconds;
+        self.delay_of_computing(seconds)
+    }
+
+    /// The delay of all requests there, if an engine of mean pace computes for `seconds`.
+    fn delay_of_computing(&self, seconds: f64) -> f64 {
         let pending_prompts = f64::from(self.candidate.in_flight.prefills);
         let delayed = 1.0 + pending_prompts + self.policy.others_share * self.requests;
 
@@ -284,7 +291,8 @@ pub(crate) struct RequestCostModel<'a> {
     pub(crate) candidates: &'a [Candidate],
     /// If the prompt's length is unknown, the longest match at any endpoint.
     prompt_tokens: f64,
-    /// By candidate: tokens of the prompt that must be computed or fetched there.
+    /// By candidate: tokens of the prompt that count as uncached in the choice. For a hybrid model they are
+    /// [fewer](attention) than the engine computes.
     missing: Vec<f64>,
     /// Some candidate fetches. Slower tiers then cost a share of a transfer instead of a share of
     /// computing, or a fetch would seem cheaper than the same blocks in the engine's own host memory.
@@ -323,7 +331,10 @@ impl<'a> RequestCostModel<'a> {
                 prompt_tokens - f64::from(candidate.reusable_tokens)
             }
         };
-        let missing: Vec<f64> = candidates.iter().map(missing_at).collect();
+        let mut missing: Vec<f64> = candidates.iter().map(missing_at).collect();
+        if !policy.is_by_load_alone() {
+            attention::deduct(&mut missing, candidates, prompt_tokens);
+        }
 
         let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
         let pool = PoolMeans::of(policy, candidates, prompt_tokens);
@@ -361,7 +372,7 @@ impl<'a> RequestCostModel<'a> {
             .collect()
     }
 
-    /// Tokens of the prompt that a candidate must compute or fetch.
+    /// The tokens that count as uncached in the choice.
     pub(crate) fn missing(&self, index: usize) -> f64 {
         self.missing[index]
     }

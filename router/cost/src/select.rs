@@ -123,7 +123,8 @@ pub fn select_within(
     move_to_front(&mut ranked, first);
 
     let reason = reason(&model, first);
-    let reported = reported_costs(&ranked, reason, &costs);
+    let mut reported = reported_costs(&ranked, reason, &costs);
+    model.add_recomputation(&mut reported);
     ranked.truncate(request.choices.max(1));
     Ok(Selection {
         ranked,

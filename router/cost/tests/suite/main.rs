@@ -3,6 +3,7 @@
 mod accounting;
 mod capacity;
 mod demand;
+mod hybrid;
 mod ledger;
 mod properties;
 mod queues;

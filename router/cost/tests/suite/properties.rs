@@ -48,9 +48,10 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
         any::<[u64; 4]>(),
         [(); 3].map(|()| any_number()),
     );
-    let held = (any::<u32>(), prop_oneof![9 => Just(0), 1 => any::<u32>()]);
+    let seldom = || prop_oneof![9 => Just(0), 1 => any::<u32>()];
+    let held = (any::<u32>(), seldom(), seldom());
     (proptest::option::of(load), own, held, any_number()).prop_map(
-        |(load, own, (reusable_tokens, fetched_tokens), prefix)| Candidate {
+        |(load, own, (reusable_tokens, fetched_tokens, attention_only_tokens), prefix)| Candidate {
             load,
             in_flight: InFlightLoad {
                 requests: own.0[0],
@@ -69,6 +70,7 @@ fn hostile_candidate() -> impl Strategy<Value = Candidate> {
             },
             reusable_tokens,
             fetched_tokens,
+            attention_only_tokens,
             prefix,
             ..Candidate::default()
         },

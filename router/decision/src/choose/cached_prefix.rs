@@ -31,6 +31,9 @@ const UNINDEXED_SHARE_MIN: f64 = 0.5;
 /// The events of a computed prompt usually reach the store within this time.
 const EVENT_DELAY: Duration = Duration::from_millis(250);
 
+/// Only models with Mamba states have larger blocks.
+const USUAL_BLOCK_TOKENS_MAX: u32 = 256;
+
 pub(super) struct CachedPrefixEstimator<'a> {
     prompt: &'a ScoredPrompt,
     hashes: &'a PromptHashes,
@@ -44,6 +47,8 @@ struct PrefixEvidence {
     indexed: ReusablePrefix,
     /// The tokens of `indexed` that only a speculative route predicts.
     speculative_tokens: u32,
+    /// The tokens after `indexed` of which a hybrid model's engine holds only the attention blocks.
+    attention_only_tokens: u32,
     /// The share of the prompt's text that estimated routes have.
     estimated: f64,
     /// The index has all that the endpoint holds, except for the newest prompts.
@@ -85,12 +90,15 @@ impl<'a> CachedPrefixEstimator<'a> {
         let scored = |target: &EngineOrRank<'_>| self.scorer_evidence(target.placement());
         let mut evidence: Vec<_> = targets.iter().map(scored).collect();
 
-        // Where the index is complete, the memory only bridges the time until the engine's events come. Once
-        // events have announced the prompt and its removal, only a request that is newer than they are counts.
+        // Where the index is complete, the memory only bridges the time until the engine's events come. If
+        // events have announced the prompt, and it was evicted or left no state, only a newer request counts.
         let evicted_middle = self.middle_of_evicted();
-        let bridged = match evicted_middle {
-            Some(_) => EVENT_DELAY + self.prompt.index_age,
-            None => self.memory.speculation(),
+        let bridged = |known: &PrefixEvidence| {
+            if evicted_middle.is_some() || known.attention_only_tokens > 0 {
+                EVENT_DELAY + self.prompt.index_age
+            } else {
+                self.memory.speculation()
+            }
         };
         let recalls = targets
             .iter()
@@ -98,7 +106,7 @@ impl<'a> CachedPrefixEstimator<'a> {
             .map(|(target, known)| PrefixLookupEndpoint {
                 engine: target.engine,
                 placement: target.remembered_at(),
-                computed_within: known.is_complete.then_some(bridged),
+                computed_within: known.is_complete.then(|| bridged(known)),
             });
         let recalled = self.memory.recall(self.hashes, recalls, Instant::now());
 
@@ -122,9 +130,14 @@ impl<'a> CachedPrefixEstimator<'a> {
             self.prompt.text_threshold(),
             &evidence,
         );
-        for ((candidate, target), held) in candidates.iter_mut().zip(targets).zip(held) {
-            candidate.reusable_tokens = held.tokens.min(self.prompt.tokens_at(target.engine.id));
-            candidate.prefix = held.share;
+        for (position, candidate) in candidates.iter_mut().enumerate() {
+            let prompt_tokens = self.prompt.tokens_at(targets[position].engine.id);
+            candidate.reusable_tokens = held[position].tokens.min(prompt_tokens);
+            candidate.prefix = held[position].share;
+
+            let attention_tokens = evidence[position].attention_tokens().min(prompt_tokens);
+            candidate.attention_only_tokens =
+                attention_tokens.saturating_sub(candidate.reusable_tokens);
         }
     }
 
@@ -285,6 +298,7 @@ impl<'a> CachedPrefixEstimator<'a> {
                 share: (score.score * counted_share).max(0.0),
             };
             evidence.speculative_tokens = score.speculative_tokens;
+            evidence.attention_only_tokens = score.attention_only_tokens();
             evidence.is_complete = self.is_complete(score, placement);
             evidence.is_suspect = score.has_suspect_blocks();
             evidence.block_size = NonZeroU32::new(score.block_size).filter(|_| prompt.is_exact());
@@ -313,7 +327,7 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[PrefixEvidence]) -> Vec
     let counts_text = best(|known| known.estimated_share().max(known.recalled.share)) > threshold;
 
     let with_sent = |known: &PrefixEvidence, indexed: ReusablePrefix| match known.sent_by_keys {
-        Some(sent) => indexed.max(sent),
+        Some(sent) => indexed.max(known.with_rest_of_large_block(sent, prompt_tokens)),
         None if counts_text => {
             let sent_share = known.sent_share(indexed.share, most_indexed, prompt_tokens);
             let share = sent_share.max(known.estimated_share());
@@ -391,6 +405,39 @@ impl PrefixEvidence {
     fn is_unsure(&self) -> bool {
         let is_routed = self.speculative_tokens > 0 && !self.recalled.has_refused;
         self.is_suspect && !is_routed && self.indexed.share > one_step_longer(self.recalled.share)
+    }
+
+    /// Where the attention blocks end, if that is after the hit; otherwise 0. Half of them count if they
+    /// may be gone.
+    fn attention_tokens(&self) -> u32 {
+        if self.attention_only_tokens == 0 {
+            return 0;
+        }
+
+        let tokens = self.indexed.tokens;
+        let tokens = tokens.saturating_add(self.attention_only_tokens);
+        if self.is_suspect { tokens / 2 } else { tokens }
+    }
+
+    /// Extends the share of `sent` to where its text ends in the next block, as a match by text does.
+    ///
+    /// Each of a burst's equal prompts computes that rest, whichever engine gets it. As a cost of staying, the
+    /// rest of a large block would split the burst. That computes the whole prompt again, and gains little time.
+    fn with_rest_of_large_block(&self, sent: ReusablePrefix, prompt_tokens: u32) -> ReusablePrefix {
+        let block_size = self.block_size.map_or(0, NonZeroU32::get);
+        if sent.tokens == 0 || block_size <= USUAL_BLOCK_TOKENS_MAX {
+            return sent;
+        }
+
+        let next_block_end = f64::from(sent.tokens) + f64::from(block_size);
+        let text_share = self
+            .recalled
+            .share
+            .min(next_block_end / f64::from(prompt_tokens));
+        ReusablePrefix {
+            share: sent.share.max(text_share),
+            ..sent
+        }
     }
 
     /// An engine reuses only whole blocks, and always computes the last token.
@@ -496,6 +543,26 @@ mod tests {
         };
         for (prompt_tokens, reusable) in [(1_091, 1_088), (1_088, 1_072)] {
             assert_eq!(merge(prompt_tokens, 0.0, &[known])[0].tokens, reusable);
+        }
+    }
+
+    #[test]
+    fn sent_prompt_counts_into_the_rest_of_a_large_block_but_its_hit_does_not() {
+        for (block_size, words, expected) in [
+            (320, "sent=1000 by_keys=960", (960, 1000)),
+            (320, "sent=1000 by_keys=320", (320, 640)),
+            (320, "sent=1000 by_keys=0", (0, 0)),
+            (64, "sent=1000 by_keys=960", (960, 960)),
+        ] {
+            let known = PrefixEvidence {
+                block_size: NonZeroU32::new(block_size),
+                ..evidence(words)
+            };
+
+            let held = merge(1000, 0.0, &[known])[0];
+
+            let counted = (held.share * 1000.0).round() as u32;
+            assert_eq!((held.tokens, counted), expected, "{block_size}: {words}");
         }
     }
 

@@ -335,7 +335,12 @@ impl<'a> CandidateComparer<'a> {
                 .cached
                 .linked_tokens(table.targets[*position].placement())
             {
-                table.candidates[*position].reusable_tokens = tokens;
+                let candidate = &mut table.candidates[*position];
+                if candidate.attention_only_tokens > 0 {
+                    candidate.attention_only_tokens =
+                        candidate.matched_tokens().saturating_sub(tokens);
+                }
+                candidate.reusable_tokens = tokens;
             }
         }
     }
@@ -379,7 +384,9 @@ impl<'a> CandidateComparer<'a> {
         let events_tell_rank = self.cached.events_tell_rank(target.engine, placements);
 
         let candidates = &table.candidates[siblings];
-        ranks::beats_engine(candidates, events_tell_rank, &self.chooser.policy).then_some(rank)
+        let prompt_tokens = self.prompt.prompt_tokens;
+        let policy = &self.chooser.policy;
+        ranks::beats_engine(candidates, prompt_tokens, events_tell_rank, policy).then_some(rank)
     }
 
     /// The best engine and its fallbacks, as [`Assignment::predicted`].

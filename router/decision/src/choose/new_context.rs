@@ -49,7 +49,8 @@ pub(super) fn find(
     let prefixes = CachedPrefixEstimator::new(prompt, &request.hashes, &memory.prefixes);
     prefixes.apply(&targets, &mut candidates);
 
-    let cached = candidates.iter().map(|candidate| candidate.reusable_tokens);
+    // A hybrid model's context has not been evicted just because this turn branches off before its state.
+    let cached = candidates.iter().map(Candidate::matched_tokens);
     let new_context = ConversationToAdmit {
         prompt_tokens: prompt.prompt_tokens,
         cached_tokens: cached.max()?,

@@ -39,10 +39,25 @@ pub(super) fn apply(
             .iter()
             .find(|score| score.cluster == peer.endpoint.name);
         let tokens = score.map_or(0, |score| score.reusable_tokens.min(prompt.prompt_tokens));
-        let share = f64::from(tokens) / f64::from(prompt.prompt_tokens.max(1));
-        candidate.reusable_tokens = candidate.reusable_tokens.max(tokens);
+        let hit_tokens = likely_hit(tokens, own);
+        let share = f64::from(hit_tokens) / f64::from(prompt.prompt_tokens.max(1));
+        candidate.reusable_tokens = candidate.reusable_tokens.max(hit_tokens);
         candidate.prefix = candidate.prefix.max(share);
+        candidate.attention_only_tokens = tokens.saturating_sub(candidate.reusable_tokens);
     }
+}
+
+/// How many of the `tokens` in a peer's sample it can reuse. A sample has no states or windows. So where a
+/// peer matches no more than an engine here that lacks one, it is taken to hit no more than this cluster.
+fn likely_hit(tokens: u32, own: &[Candidate]) -> u32 {
+    let lacks_state =
+        |engine: &Candidate| engine.attention_only_tokens > 0 && engine.matched_tokens() >= tokens;
+    if !own.iter().any(lacks_state) {
+        return tokens;
+    }
+
+    let own_hits = own.iter().map(|engine| engine.reusable_tokens);
+    own_hits.fold(0, u32::max).min(tokens)
 }
 
 /// Sums over the candidates that have metrics.

@@ -139,9 +139,19 @@ pub(super) fn of_same_engine(targets: &[EngineOrRank<'_>], position: usize) -> R
 
 /// Whether the picker's choice among the `ranks` of one engine beats the engine's own.
 /// `events_tell_rank` says that the next turn will find the prompt wherever the engine puts it.
-pub(super) fn beats_engine(ranks: &[Candidate], events_tell_rank: bool, limits: &Policy) -> bool {
-    let prefixes = || ranks.iter().map(|rank| rank.prefix);
-    let prefix_gain = prefixes().fold(0.0, f64::max) - prefixes().fold(1.0, f64::min);
+pub(super) fn beats_engine(
+    ranks: &[Candidate],
+    prompt_tokens: u32,
+    events_tell_rank: bool,
+    limits: &Policy,
+) -> bool {
+    let spread = |share: &dyn Fn(&Candidate) -> f64| {
+        let shares = || ranks.iter().map(share);
+        shares().fold(0.0, f64::max) - shares().fold(1.0, f64::min)
+    };
+    let attention_only_share =
+        |rank: &Candidate| f64::from(rank.attention_only_tokens) / f64::from(prompt_tokens.max(1));
+    let prefix_gain = spread(&|rank| rank.prefix).max(spread(&attention_only_share));
 
     // Some engines take their ranks in turn, however full they are.
     let is_saturated = |rank: &&Candidate| rank.load.is_some_and(|load| limits.is_saturated(&load));

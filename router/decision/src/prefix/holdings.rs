@@ -118,7 +118,8 @@ impl ScoresByEndpoint {
             .map(|index| &self.scores[*index])
     }
 
-    /// The match with the most blocks, then the best score, then the lowest rank.
+    /// The match with the most blocks, then the best score, then the most attention blocks, then the lowest
+    /// rank.
     pub(crate) fn of(&self, placement: Placement) -> Option<&v1::EndpointScore> {
         self.scores(placement.engine)
             .filter(|score| placement.rank.is_none_or(|rank| score.rank == rank))
@@ -126,6 +127,7 @@ impl ScoresByEndpoint {
                 one.matched_blocks
                     .cmp(&other.matched_blocks)
                     .then(one.score.total_cmp(&other.score))
+                    .then(one.matched_tokens.cmp(&other.matched_tokens))
                     .then(other.rank.cmp(&one.rank))
             })
     }

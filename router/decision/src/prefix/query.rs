@@ -1,5 +1,6 @@
 //! Asks a scorer about one prompt, and interprets the answer.
 
+use hashbrown::HashSet;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, limits, v1};
 use router_cost::LONGEST_PREFIXES;
@@ -170,27 +171,30 @@ impl<'a, 's> Query<'a, 's> {
     /// Lists the engines that a response names. Returns false if engines that are not eligible may
     /// have taken the places of eligible ones.
     fn add_best_holders(&mut self, response: &mut v1::ScoreResponse) -> bool {
-        let all_scores = response.endpoints.len();
-        if let Some(cluster) = &self.matcher.cluster {
-            response.endpoints.retain(|score| score.cluster == *cluster);
-        }
+        let cluster = self.matcher.cluster.as_ref();
+        let is_local = |score: &v1::EndpointScore| cluster.is_none_or(|own| score.cluster == *own);
 
         let mut eligible_scores = 0;
         let mut longest_blocks = 0;
-        for score in &response.endpoints {
+        let mut longest_tokens = 0;
+        for score in response.endpoints.iter().filter(|score| is_local(score)) {
             if let Some(address) = SubsetEntry::parse(&score.address)
                 && self.shortlist.is_eligible(address)
             {
                 eligible_scores += 1;
                 longest_blocks = longest_blocks.max(score.matched_blocks);
-                if score.matched_blocks > 0 {
+                longest_tokens = longest_tokens.max(score.matched_tokens);
+                if score.matched_blocks > 0 || score.matched_tokens > 0 {
                     self.shortlist.add_address(address);
                 }
             }
         }
 
-        let is_enough =
-            eligible_scores == all_scores || longest_blocks >= response.unlisted_blocks();
+        let is_enough = eligible_scores == response.endpoints.len()
+            || (longest_blocks >= response.unlisted_blocks()
+                && !may_hide_attention_blocks(response, longest_tokens));
+        response.endpoints.retain(is_local);
+
         let by_text = response.by_text.as_deref_mut();
         is_enough && by_text.is_none_or(|by_text| self.add_best_holders(by_text))
     }
@@ -301,4 +305,17 @@ impl<'a, 's> Query<'a, 's> {
         let engines = self.shortlist.compared_engines();
         EstimatedRouteScores::new(response.endpoints, &self.request.hashes, rules, &engines)
     }
+}
+
+/// Whether an endpoint that was left out may match more than `tokens`. `unlisted_blocks` does not tell that of
+/// a hybrid model, because it counts only hits.
+fn may_hide_attention_blocks(response: &v1::ScoreResponse, tokens: u32) -> bool {
+    let scores = response.endpoints.iter();
+    let longer = scores.filter(|score| score.matched_tokens > tokens);
+    let endpoints: HashSet<_> = longer
+        .map(|score| (&score.cluster, &score.address))
+        .collect();
+
+    // One place goes to the best hit, however short.
+    endpoints.len() >= LONGEST_PREFIXES - 1
 }

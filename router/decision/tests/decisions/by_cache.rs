@@ -8,7 +8,7 @@ use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
     Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent,
-    Role, RouteRequest, TenantHash,
+    Role, RouteRequest, Scorers, TenantHash,
 };
 use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use router_monitor::{EngineMetricsSample, Outcome};
@@ -17,8 +17,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::eventually;
+use crate::in_process::OwnScorer;
 use crate::live_view::{hear_each_other, joined};
-use crate::pool::{Picker, pool, post};
+use crate::pool::{Picker, hybrid_score, pool, post, score_response};
 
 const A: &str = "10.0.0.1:8000";
 const B: &str = "10.0.0.2:8000";
@@ -153,6 +154,40 @@ async fn a_new_conversation_waits_for_room_while_a_cached_one_goes_on() {
     let (waited, ()) = join(serve(&pickers[0], "new"), meanwhile).await;
     assert_eq!(waited.unwrap(), 20);
     assert_eq!(pickers[0].decider.stats().queue.waiting(), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hybrid_conversation_whose_attention_blocks_are_cached_does_not_wait_for_room() {
+    for (attention_blocks, waits) in [(60, false), (0, true)] {
+        let scorer = OwnScorer::with_events();
+        let mut settings = PickerSettings {
+            flow_control: by_cache(),
+            ..PickerSettings::default()
+        };
+        settings.policy.prefill_rate = 50;
+        let scorers = Scorers::in_process(Arc::clone(&scorer) as _, &settings);
+        let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A]);
+        let pickers = [Picker::asking(view, scorers, settings)];
+
+        // Each conversation has 1,000 tokens, so the other one leaves no room for a new context.
+        set_cache(&pickers, LARGE_CACHE);
+        for turn in 0..20 {
+            let blocks = if turn == 0 { 0 } else { 60 };
+            scorer.answers(score_response(vec![hybrid_score(A, 0, blocks, blocks)]));
+            for conversation in ["other", "branching"] {
+                serve(&pickers[0], conversation).await.unwrap();
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+        set_cache(&pickers, 1_100);
+        sleep(Duration::from_secs(6)).await;
+
+        let without_state = hybrid_score(A, 0, 0, attention_blocks);
+        scorer.answers(score_response(vec![without_state]));
+        let waited = serve(&pickers[0], "branching").await;
+
+        assert_eq!(waited.ok() != Some(0), waits, "{attention_blocks}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

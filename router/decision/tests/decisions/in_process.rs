@@ -22,7 +22,7 @@ use crate::scorer_double::Does;
 use crate::tracking::seen_by_b;
 use crate::{LIMIT, eventually, within};
 
-struct OwnScorer {
+pub(crate) struct OwnScorer {
     does: Mutex<Does>,
     asked: Mutex<Vec<(v1::ScoreRequest, Option<Value>)>>,
     has_events: AtomicBool,
@@ -31,6 +31,17 @@ struct OwnScorer {
 }
 
 impl OwnScorer {
+    /// A scorer of engines with KV events. It has no socket, so it works in virtual time.
+    pub(crate) fn with_events() -> Arc<Self> {
+        let scorer = Self::new(Does::Answer(Box::default()));
+        scorer.has_events.store(true, Relaxed);
+        scorer
+    }
+
+    pub(crate) fn answers(&self, answer: v1::ScoreResponse) {
+        *self.does.lock().unwrap() = Does::Answer(Box::new(answer));
+    }
+
     fn new(does: Does) -> Arc<Self> {
         Arc::new(Self {
             does: Mutex::new(does),

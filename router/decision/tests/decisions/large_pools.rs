@@ -12,7 +12,9 @@ use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::{EngineMetricsSample, Outcome};
 use router_openai::{Headers, RefusedKind};
 
-use crate::pool::{Picker, chat, endpoint_score, patient, pool, post, score_response};
+use crate::pool::{
+    Picker, chat, endpoint_score, hybrid_score, new_chat, patient, pool, post, score_response,
+};
 use crate::scorer_double::{Does, ScorerDouble};
 
 fn address(number: usize) -> String {
@@ -114,6 +116,28 @@ async fn cache_hits_in_other_pools_do_not_hide_those_in_this_pool() {
     scorer.does(answer(own.collect(), Some(50)));
     assert_eq!(picker.first(chat()).await, address(3));
     assert_eq!(questions(&scorer), [(16, 16), (100, 0), (16, 16)]);
+}
+
+#[tokio::test]
+async fn holder_of_attention_blocks_joins_the_shortlist() {
+    let holder = hybrid_score(&address(207), 0, 0, 60);
+    let (_scorer, picker) = picker(300, answer(vec![holder], Some(0))).await;
+
+    for _ in 0..5 {
+        assert_eq!(picker.first(new_chat()).await, address(207));
+    }
+}
+
+#[tokio::test]
+async fn attention_blocks_in_other_pools_do_not_hide_those_in_this_pool() {
+    for (strangers, expected) in [(16, &[(16, 16), (100, 0)][..]), (3, &[(16, 16)])] {
+        let holders = (900..900 + strangers).map(|number| hybrid_score(&address(number), 0, 0, 60));
+        let (scorer, picker) = picker(100, answer(holders.collect(), Some(0))).await;
+
+        picker.first(chat()).await;
+
+        assert_eq!(questions(&scorer), expected);
+    }
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod by_cache;
 mod canary;
 mod estimated;
 mod flow_control;
+mod hybrid;
 mod in_process;
 mod incomplete;
 mod large_pools;

@@ -171,6 +171,20 @@ pub(crate) fn endpoint_score(address: &str, rank: u32, blocks: u32) -> v1::Endpo
     }
 }
 
+/// The score of a hybrid model's engine, whose attention blocks reach beyond its hit.
+pub(crate) fn hybrid_score(
+    address: &str,
+    rank: u32,
+    hit_blocks: u32,
+    attention_blocks: u32,
+) -> v1::EndpointScore {
+    v1::EndpointScore {
+        matched_tokens: attention_blocks * 16,
+        trust: v1::Trust::Exact.into(),
+        ..endpoint_score(address, rank, hit_blocks)
+    }
+}
+
 /// An answer for a prompt of 1000 tokens.
 pub(crate) fn score_response(endpoints: Vec<v1::EndpointScore>) -> v1::ScoreResponse {
     v1::ScoreResponse {

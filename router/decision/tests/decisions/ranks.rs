@@ -6,7 +6,10 @@ use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{DeclaredBlockHashing, Strategy};
 use router_monitor::EngineMetricsSample;
 
-use crate::pool::{Picker, STALE_AFTER, chat, endpoint_score, patient, pool, post, score_response};
+use crate::pool::{
+    Picker, STALE_AFTER, chat, endpoint_score, hybrid_score, new_chat, patient, pool, post,
+    score_response,
+};
 use crate::scorer_double::ScorerDouble;
 use crate::tracking::answering;
 
@@ -54,6 +57,20 @@ async fn only_a_rank_that_the_engine_has_is_named_and_counted_from_0() {
             expected,
             "{ranks:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn rank_with_attention_blocks_is_named() {
+    for holder in [0, 1] {
+        let score = |rank| hybrid_score(A, rank, 0, if rank == holder { 60 } else { 0 });
+        let scorer = answering(score_response(vec![score(0), score(1)])).await;
+        let picker = picker(&scorer, &[(0, 0), (1, 0)]);
+
+        let routed = picker.route(new_chat()).await.ok().unwrap();
+
+        let (_, rank) = routed.set_headers.first().expect("a rank");
+        assert_eq!(*rank, holder.to_string());
     }
 }
 

@@ -539,7 +539,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &["indexer-state"],
         ),
         "router-openai" => (&["proto-api"], &[]),
-        "router-cost" => (&[], &[]),
+        "router-cost" => (&["proto-model"], &[]),
         "router-discovery" => (&["proto-model", SERVER, ENGINE], &["simulator"]),
         "router-monitor" => (
             &["router-cost", "router-discovery", SERVER, ENGINE],

@@ -1,0 +1,110 @@
+//! Engines of a hybrid model that hold a prompt's attention blocks, but no state or window.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto_api::v1;
+use router_cost::Load;
+use router_decision::{Decide, End, RequestEvent, Routed, Scorers};
+use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
+use router_monitor::EngineMetricsSample;
+use tokio::time::sleep;
+
+use crate::in_process::OwnScorer;
+use crate::pool::{Picker, hybrid_score, new_chat, patient, pool, post, score_response};
+
+const A: &str = "10.0.0.1:8000";
+const B: &str = "10.0.0.2:8000";
+const PEER: &str = "127.0.0.1:1";
+
+fn view(addresses: &[&str]) -> PoolView {
+    pool(Strategy::Tracking(Default::default()), addresses)
+}
+
+fn picker(view: PoolView) -> (Arc<OwnScorer>, Picker) {
+    let scorer = OwnScorer::with_events();
+    let scorers = Scorers::in_process(Arc::clone(&scorer) as _, &patient());
+    (scorer, Picker::asking(view, scorers, patient()))
+}
+
+/// The first choice, and the tokens that it is expected to reuse.
+fn choice(routed: &Routed) -> (String, u32) {
+    let reusable_tokens = routed.observer.explanation().reusable_tokens[0];
+    (routed.endpoints[0].to_string(), reusable_tokens)
+}
+
+#[tokio::test(start_paused = true)]
+async fn holder_of_attention_blocks_is_chosen_over_an_idle_engine_and_predicted_to_miss() {
+    let (scorer, picker) = picker(view(&[A, B]));
+    scorer.answers(score_response(vec![
+        hybrid_score(A, 0, 0, 0),
+        hybrid_score(B, 0, 0, 60),
+    ]));
+    picker.sampled(&EngineMetricsSample::of(Load::default()));
+    picker.engine(B).sampled(EngineMetricsSample::of(Load {
+        running: 1,
+        ..Load::default()
+    }));
+
+    let routed = picker.route(new_chat()).await.ok().unwrap();
+
+    assert_eq!(choice(&routed), (B.to_owned(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn computed_prompt_promises_no_hit_once_events_show_that_it_left_no_state() {
+    let question = |text: &str| {
+        let document = "a document ".repeat(400);
+        let body = format!(r#"{{"model":"m","prompt":"{document}{text}"}}"#);
+        post("/v1/completions", &body)
+    };
+    let (scorer, picker) = picker(view(&[A]));
+    scorer.answers(score_response(vec![hybrid_score(A, 0, 0, 0)]));
+    let mut first = picker.route(question("first")).await.ok().unwrap();
+    first.observer.on(RequestEvent::Responded(200));
+    first.observer.finished(End::Complete, None);
+
+    sleep(Duration::from_secs(1)).await;
+    scorer.answers(score_response(vec![hybrid_score(A, 0, 0, 60)]));
+    let second = picker.route(question("second")).await.ok().unwrap();
+
+    assert_eq!(choice(&second), (A.to_owned(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_outbids_attention_blocks_at_home_only_with_a_longer_match() {
+    for (peer_tokens, expected) in [(16_000, A), (19_200, PEER)] {
+        let peer = PeerSettings {
+            name: "ohio".to_owned(),
+            url: PEER.to_owned(),
+            region: None,
+            key_file: None,
+        };
+        let mut view = view(&[A]);
+        view.peers.push(Arc::new(PoolEndpoint {
+            peer: Some(Arc::new(peer)),
+            ..PoolEndpoint::new("ohio", PEER.parse().unwrap())
+        }));
+        let (scorer, picker) = picker(view);
+
+        // The peer is as idle as this cluster.
+        picker.sampled(&EngineMetricsSample::of(Load::default()));
+        for address in [A, PEER] {
+            picker.lists(address, r#"{"id": "m"}"#);
+        }
+        let load = picker.engines.cluster_load(&picker.decider.picker_load());
+        picker.engine(PEER).peer_sampled(load, Duration::ZERO);
+
+        scorer.answers(v1::ScoreResponse {
+            prompt_tokens: 20_000,
+            peers: vec![v1::EndpointScore {
+                cluster: "ohio".to_owned(),
+                reusable_tokens: peer_tokens,
+                ..Default::default()
+            }],
+            ..score_response(vec![hybrid_score(A, 0, 0, 1_000)])
+        });
+
+        assert_eq!(picker.first(new_chat()).await, expected);
+    }
+}
