@@ -67,7 +67,7 @@ jobs:
           cargo build --locked --release --bin kvatlas
           mv target/release/kvatlas "$RUNNER_TEMP/"
           cargo clean
-      - run: loadtest/record/weekly.sh --kvatlas "$RUNNER_TEMP/kvatlas" --show 50
+      - run: loadtest/record/weekly.sh --kvatlas "$RUNNER_TEMP/kvatlas"
       - if: failure()
         uses: actions/upload-artifact@v7
         with:

@@ -37,9 +37,12 @@ class Row:
         return f"FAILED: {missed}" if missed else "ok"
 
     def _missed_limits(self) -> Iterator[str]:
-        needs_index = self.cell.has("second-scheduler") or self.cell.has("restarts")
-        limits = {"no-events": CLEAR_GAIN if needs_index else NO_WORSE}
-        if self.cell.traffic in ("documents", "retrieval") and not self.cell.has("second-scheduler"):
+        # Only events show what another scheduler has cached. Estimates survive restarts, because the store has them.
+        has_second_scheduler = self.cell.has("second-scheduler")
+        limits = {"no-events": CLEAR_GAIN if has_second_scheduler else NO_WORSE}
+
+        should_match_pinning = self.cell.traffic in ("documents", "retrieval") or self.cell.has("restarts")
+        if should_match_pinning and not has_second_scheduler and not self.cell.has_hot_prefix:
             limits["pinned"] = NEAR_PINNED
         if "baseline" in self.tokens:
             limits["baseline"] = NO_WORSE
