@@ -240,12 +240,17 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .field_attribute(".kvatlas.v1.Decision.held_prefix_removed", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.holders_ended", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.upper_bound", "#[serde(skip)]")
+        .field_attribute(".kvatlas.v1.Decision.block_size", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.marks", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.token_seconds", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.reported_before", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.fetched_tokens", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.prediction", "#[serde(skip)]")
+        .field_attribute(
+            ".kvatlas.v1.ConsideredEndpoint.attention_only_tokens",
+            "#[serde(default)]",
+        )
         .field_attribute(
             ".kvatlas.v1.ConsideredEndpoint.peer",
             r#"#[serde(default, skip_serializing_if = "Option::is_none")]"#,

@@ -59,6 +59,10 @@ const HITS_ARE_ESTIMATED: &str = "The estimate from where prompts were sent assu
 const EVENTS_SEE_LESS: &str = "That is less than the requests show, because events compare only \
     confirmed blocks of one size and rendering.";
 
+const EVENTS_OF_HYBRIDS: &str = "For a hybrid model, the figures from KV events are estimates. They \
+    omit the blocks that an engine held and computed again, for lack of a Mamba state or a sliding \
+    window. Another engine or a larger cache may also have lacked that state or window.";
+
 const FOR_FEW_EVICTIONS: &str = "More cache may keep these. Measure for longer before you add any.";
 const FOR_LITTLE_GAIN: &str = "These are too few to be worth more cache.";
 const FOR_FEW_NOT_REUSED: &str = "These are within the error of an estimate, and need no remedy.";
@@ -170,6 +174,9 @@ pub struct EventDerivedTokenTotals {
     /// The mean time from their eviction until they were computed again.
     pub evicted_seconds_before: Option<u64>,
     pub remedy: Option<String>,
+    /// Why these figures, and those for larger caches, may mislead.
+    #[serde(default)]
+    pub caveat: Option<String>,
 }
 
 /// What a report reads of the pickers' decisions.
@@ -296,7 +303,7 @@ impl CacheMissCauseReport {
         let with_tokens = |reason: CacheMissReason| MissReasonShare {
             reason: reason.text().name.to_owned(),
             tokens: sums[reason],
-            remedy: remedy(reason, sums).to_owned(),
+            remedy: remedy(reason, sums),
         };
 
         Some(Self {
@@ -306,7 +313,7 @@ impl CacheMissCauseReport {
             share: share(tokens, sums.computed())?,
             reasons: reasons.into_iter().map(with_tokens).collect(),
             detail: detail(largest, sums, remembered),
-            remedy: remedy(largest, sums).to_owned(),
+            remedy: remedy(largest, sums),
             example: (!example.is_empty()).then(|| example.clone()),
             keys: requesters(RequesterKind::Key),
             tenants: requesters(RequesterKind::Tenant),
@@ -345,6 +352,10 @@ impl EventDerivedTokenTotals {
                 .then_some(EVENTS_SEE_LESS)
         };
 
+        // SGLang announces no states or windows, so only the misses of requests show its hybrid models.
+        let has_hybrids =
+            sums[SavingsCounterKind::StoredByHybrids] > 0 || sums[CacheMissReason::HybridState] > 0;
+
         Some(Self {
             computed_tokens: sums[SavingsCounterKind::Stored],
             held_elsewhere_tokens: elsewhere,
@@ -353,6 +364,7 @@ impl EventDerivedTokenTotals {
             evicted_seconds_before: sums[SavingsCounterKind::EvictedTokenSeconds]
                 .checked_div(evicted),
             remedy: remedy.map(str::to_owned),
+            caveat: has_hybrids.then(|| EVENTS_OF_HYBRIDS.to_owned()),
         })
     }
 }
@@ -385,25 +397,39 @@ fn detail(reason: CacheMissReason, sums: &SavingsSums, remembered: Duration) -> 
     })
 }
 
-/// The advice about evictions follows what the report says of larger caches.
-fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> &'static str {
-    let is_from_counters = matches!(
-        reason,
+fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> String {
+    let remedy = reason.text().remedy;
+    match reason {
         CacheMissReason::NotReused | CacheMissReason::AmongOthers
-    );
-    if is_from_counters && without_events::is_little_not_reused(sums) {
-        return FOR_FEW_NOT_REUSED;
+            if without_events::is_little_not_reused(sums) =>
+        {
+            FOR_FEW_NOT_REUSED.to_owned()
+        }
+        CacheMissReason::Removed => remedy_for_evictions(sums).to_owned(),
+        CacheMissReason::PartialBlock => format!("{} {remedy}", block_size_in_words(sums)),
+        _ => remedy.to_owned(),
     }
-    if reason != CacheMissReason::Removed {
-        return reason.text().remedy;
-    }
+}
 
+/// The sums of a fleet may be of several block sizes.
+fn block_size_in_words(sums: &SavingsSums) -> String {
+    let blocks = sums[SavingsCounterKind::PartialBlocks].max(1);
+    let sizes = sums[SavingsCounterKind::PartialBlockSizes];
+    if sizes.is_multiple_of(blocks) {
+        format!("The block size is {} tokens.", sizes / blocks)
+    } else {
+        format!("The mean block size is {} tokens.", sizes / blocks)
+    }
+}
+
+/// The advice follows what the report says of larger caches.
+fn remedy_for_evictions(sums: &SavingsSums) -> &'static str {
     match (MoreCacheVerdict::of(sums), mean_unused_seconds(sums)) {
         (MoreCacheVerdict::TooFewSamples, _) => FOR_FEW_EVICTIONS,
         (MoreCacheVerdict::LittleGain, _) => FOR_LITTLE_GAIN,
         (MoreCacheVerdict::OutOfReach, _) => FOR_OUT_OF_REACH,
         (_, Some(1..=PAUSE_SECONDS_MAX)) => FOR_THRASHING,
-        _ => reason.text().remedy,
+        _ => CacheMissReason::Removed.text().remedy,
     }
 }
 

@@ -68,7 +68,9 @@ fn section(sums: &ModelSavings, period: &str) -> String {
         of_requests(sums),
         of_events(sums)
     );
-    if let Some(note) = &sums.events_note {
+
+    let caveat = sums.events.iter().flat_map(|events| &events.caveat);
+    for note in caveat.chain(&sums.events_note) {
         text += &format!("{}\n", escaped(note));
     }
     text
@@ -265,7 +267,7 @@ mod tests {
                 "remedy": "\u{1b}[2J", "example": "r;date"}],
             "more_cache": [{"times": 2, "saved_tokens": 100, "hit_rate": 0.5}],
             "events": {"computed_tokens": 800, "held_elsewhere_tokens": 80, "share": 0.1,
-                "evicted_tokens": 200, "evicted_seconds_before": 180},
+                "evicted_tokens": 200, "evicted_seconds_before": 180, "caveat": "Estimates."},
         });
         let savings = json!({"seconds": 3600, "fleet": sums, "models": [sums]});
         let expected = r"a\nb, in the last 60 min
@@ -292,6 +294,7 @@ Engines computed 800 tokens according to their KV events, including replies and 
 With more cache, estimated from a sample of the evicted blocks:
 cache    tokens saved  hit rate
 2 times           100     50.0%
+Estimates.
 ";
         assert_eq!(as_text(&serde_json::from_value(savings).unwrap()), expected);
     }

@@ -239,6 +239,7 @@ paths:
                         tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag, estimated: *flag}},
                         exact: {type: boolean, description: The predicted tokens rest on exact events alone}, several_samples: *flag, learning: *flag,
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
+                          attention_only_tokens: {type: integer, description: "Tokens after `cached_tokens` whose attention blocks a hybrid model's engine holds without a state or a window"},
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
                         causes: {type: [object, "null"], properties: {new: *count, held_elsewhere: *count, evicted: *count, changed: *count, rewritten: *count, not_cacheable: *count, not_indexed: *count,
                           unexplained: *count, reasons: {type: array, items: *text}, unused_ms: *countOrNull, changed_at: *textOrNull}},
@@ -285,7 +286,8 @@ paths:
                       more_cache: {type: array, items: {type: object, properties: {times: *count, saved_tokens: *count, hit_rate: &hitRate {type: [number, "null"], minimum: 0, maximum: 1}}}}
                       more_cache_note: {type: [string, "null"], description: "Set where the figures of `more_cache` say nothing, or rest on too few samples"}
                       events: {type: [object, "null"], properties: {computed_tokens: *count, held_elsewhere_tokens: *count, share: *number, evicted_tokens: *count,
-                        evicted_seconds_before: *countOrNull, remedy: *textOrNull}}
+                        evicted_seconds_before: *countOrNull, remedy: *textOrNull,
+                        caveat: {type: [string, "null"], description: "Why these figures and `more_cache` may mislead, as with a hybrid model"}}}
                       events_note: {type: [string, "null"], description: "What KV events would add, where engines publish none"}
                       engine_metrics: {type: [object, "null"], description: "The engines' own counters, whoever routes",
                         properties: {requests: *count, prompt_tokens: *count, cached_tokens: *count, hit_rate: *hitRate,

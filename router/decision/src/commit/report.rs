@@ -120,6 +120,7 @@ pub(super) fn decision(
         exact: exact_score.is_some_and(|score| is_predicted_by_events(score, choice)),
         learning: computing_score.is_some_and(v1::EndpointScore::is_being_learnt),
         several_samples: has_several_samples(request),
+        block_size: block_size_by_metrics(choice).unwrap_or(0),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
     }
@@ -163,6 +164,11 @@ fn has_several_samples(request: &AdmittedRequest<'_>) -> bool {
     samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 
+fn block_size_by_metrics(choice: &Choice) -> Option<u32> {
+    let sample = choice.computing().engine().last_load()?;
+    Some(sample.served?.caching?.block_size)
+}
+
 fn considered_endpoint(considered: &ComparedEndpoint) -> v1::ConsideredEndpoint {
     let ComparedEndpoint {
         address,
@@ -174,6 +180,7 @@ fn considered_endpoint(considered: &ComparedEndpoint) -> v1::ConsideredEndpoint 
     v1::ConsideredEndpoint {
         address: address.to_string(),
         cached_tokens: candidate.reusable_tokens,
+        attention_only_tokens: candidate.attention_only_tokens,
         wait: cost.wait as f32,
         compute: cost.compute as f32,
         decode: cost.decode as f32,

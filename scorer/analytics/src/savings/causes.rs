@@ -1,9 +1,9 @@
 //! Explains a request's cache miss: assigns a cause to each prompt token that the engine computed.
 //!
 //! ```text
-//!  | cached | held elsewhere | evicted | rewritten, not cacheable, unexplained | changed, new |
-//!           ^ the engine's   ^ in the  ^ once in                               ^ sent before,
-//!             hit              index     the index                               by its text
+//!  | cached | held elsewhere, hybrid state | evicted | rewritten, not cacheable, unexplained | changed, new |
+//!           ^ the engine's                 ^ in the  ^ once in                               ^ sent before,
+//!             hit                            index     the index                               by its text
 //! ```
 //! The scorer traces the prompt's blocks through the index when the request is routed. Beyond them
 //! only the text is known, from [`SentPrefixHistory`].
@@ -24,6 +24,9 @@ use crate::counters::CountedAndRoutedSums;
 
 /// The block size that is assumed where the engines' is unknown.
 const BLOCK_TOKENS: u32 = 64;
+
+/// Fewer tokens than this in a partial block count as new, because the text tells no exact length.
+const PARTIAL_BLOCK_TOKENS_MIN: u32 = 64;
 
 /// A scorer may have forgotten this many times the mean gap between the blocks that it remembers.
 const FORGOTTEN_GAPS: u32 = 3;
@@ -46,6 +49,8 @@ struct ComputedTokenReasons {
     prompt: u32,
     unused_ms: Option<u32>,
     changed_at: Option<String>,
+    /// The size of the block that the tokens of [`CacheMissReason::PartialBlock`] did not fill.
+    partial_block_size: Option<u32>,
 }
 
 impl SentPrefixHistory {
@@ -72,6 +77,7 @@ impl SentPrefixHistory {
             Some(comparison) => {
                 request.explain_by_index(&mut explanation);
                 request.explain_sent_text(&comparison, &mut explanation);
+                request.explain_partial_block(&comparison, &mut explanation);
                 self.explain_rest(&comparison, request.block_size(), &mut explanation);
                 self.remember(&comparison, now);
             }
@@ -150,7 +156,23 @@ impl<'a> AnsweredRequest<'a> {
             explanation.up_to(trace.held_tokens, reason);
         }
 
+        explanation.up_to(self.end_of_missing_state(), CacheMissReason::HybridState);
         explanation.up_to(trace.past_tokens, self.reason_of_eviction());
+    }
+
+    /// The end of the attention blocks that an engine held without a state or a window, or 0.
+    fn end_of_missing_state(&self) -> u32 {
+        let trace = &self.trace;
+
+        // The prefix's end was evicted, and with it the state that may have been there.
+        let is_evicted = trace.past_tokens > trace.attention_tokens;
+        let may_have_unknown_state = self.decision.learning && !self.tokens.reported;
+
+        if is_evicted || may_have_unknown_state {
+            0
+        } else {
+            trace.attention_tokens
+        }
     }
 
     /// An exact index was right when the request was routed, so the prompts ahead of it have evicted its prefix.
@@ -210,7 +232,8 @@ impl<'a> AnsweredRequest<'a> {
             );
         }
 
-        if at_other_candidate > expected {
+        // The picker expects a hit wherever it has just sent the prefix, but events show a missing state.
+        if at_other_candidate > expected.max(self.end_of_missing_state()) {
             explanation.up_to(at_other_candidate, CacheMissReason::SentElsewhere);
         }
     }
@@ -225,6 +248,9 @@ impl<'a> AnsweredRequest<'a> {
         let is_start_exact = self.decision.has_exact_events
             || (self.tokens.reported && Some(start) == self.tokens.cached);
         let sent = comparison.sent_before(start, self.block_size(), is_start_exact);
+        let sent = self
+            .known_block_size()
+            .map_or(sent, |size| sent - sent % size);
         if sent <= start {
             return;
         }
@@ -237,6 +263,26 @@ impl<'a> AnsweredRequest<'a> {
             _ => sent,
         };
         explanation.up_to(end, reason);
+    }
+
+    /// Explains the tokens whose text was sent before, if that text ends before their block does.
+    fn explain_partial_block(
+        &self,
+        comparison: &SentPrefixMatch<'_>,
+        explanation: &mut ComputedTokenReasons,
+    ) {
+        let Some(block_size) = self.known_block_size() else {
+            return;
+        };
+        let start = explanation.end;
+        let sent = comparison.known_tokens();
+
+        let is_notable = sent.saturating_sub(start) >= PARTIAL_BLOCK_TOKENS_MIN;
+        let fills_no_block = sent / block_size == start / block_size;
+        if is_notable && fills_no_block && !comparison.differs_after_tools() {
+            explanation.up_to(sent, CacheMissReason::PartialBlock);
+            explanation.partial_block_size = Some(block_size);
+        }
     }
 
     fn reason_of_sent_text(
@@ -333,6 +379,13 @@ impl<'a> AnsweredRequest<'a> {
         held.max().unwrap_or(0)
     }
 
+    /// By the engines' events, or else by the metrics of the engine that computed the prompt.
+    fn known_block_size(&self) -> Option<u32> {
+        let sizes = [self.trace.block_size, self.decision.block_size];
+        sizes.into_iter().find(|size| *size > 0)
+    }
+
+    /// The unit of estimates from the text.
     fn block_size(&self) -> u32 {
         match self.trace.block_size {
             0 => BLOCK_TOKENS,
@@ -349,6 +402,7 @@ impl ComputedTokenReasons {
             prompt,
             unused_ms: None,
             changed_at: None,
+            partial_block_size: None,
         }
     }
 
@@ -402,6 +456,11 @@ impl ComputedTokenReasons {
             if Some(tokens) == largest {
                 request_id.clone_into(&mut sums.examples[reason as usize]);
             }
+        }
+
+        if let Some(block_size) = self.partial_block_size {
+            sums[SavingsCounterKind::PartialBlocks] += 1;
+            sums[SavingsCounterKind::PartialBlockSizes] += u64::from(block_size);
         }
 
         if let Some(unused_ms) = self.unused_ms {

@@ -36,6 +36,7 @@ pub(super) enum CacheMissReason {
     PromptLogprobs,
     Truncated,
     HybridState,
+    PartialBlock,
     NotIndexed,
     Learning,
     NotCompared,
@@ -114,7 +115,7 @@ impl CacheMissCategory {
 }
 
 impl CacheMissReason {
-    pub(super) const ALL: [Self; 25] = [
+    pub(super) const ALL: [Self; 26] = [
         Self::New,
         Self::BusyHolder,
         Self::IneligibleHolder,
@@ -131,6 +132,7 @@ impl CacheMissReason {
         Self::PromptLogprobs,
         Self::Truncated,
         Self::HybridState,
+        Self::PartialBlock,
         Self::NotIndexed,
         Self::Learning,
         Self::NotCompared,
@@ -261,9 +263,21 @@ impl CacheMissReason {
                 cause: CacheMissCategory::NotCacheable,
                 name: "hybrid_state",
                 detail: Some("for lack of a hybrid model's Mamba state or sliding window"),
-                remedy: "SGLang held these blocks, but continues only where it has also kept a state \
-                    or a window. Its KV events do not say where, so a match is an upper bound. If \
-                    conversations miss too, raise --mamba-full-memory-ratio or --swa-full-tokens-ratio.",
+                remedy: "An engine held these attention blocks, but continues only where it has also \
+                    kept a state or a window. It keeps one when a second prompt branches off there, \
+                    so it computes a shared prefix twice. With sliding windows, vLLM's \
+                    --prefix-cache-retention-interval None avoids that, and takes more cache. If \
+                    conversations miss too, their states are evicted: give the engines more cache, or \
+                    raise SGLang's --mamba-full-memory-ratio or --swa-full-tokens-ratio.",
+            },
+            Self::PartialBlock => &ReasonText {
+                cause: CacheMissCategory::NotCacheable,
+                name: "partial_block",
+                detail: Some("sent before, but too few to fill a block"),
+                remedy: "Engines reuse only whole blocks. With a Mamba model, vLLM's \
+                    --prefix-match-unit 16 also lets a hit end where an earlier prompt ended. That \
+                    helps conversations, and a shared prefix that is also sent as a prompt of its \
+                    own. With other models, lower vLLM's --block-size or SGLang's --page-size.",
             },
 
             Self::NotIndexed => &ReasonText {
@@ -322,8 +336,8 @@ impl CacheMissReason {
                 name: "not_reused",
                 detail: Some("sent before and not reused, according to the engines' metrics"),
                 remedy: "The engines have most likely evicted them: give the engines more cache, or \
-                    add engines. Restarts, a chat template that drops reasoning, and engines \
-                    without prefix caching look the same.",
+                    add engines. Restarts, a chat template that drops reasoning, engines without \
+                    prefix caching, and a hybrid model's large blocks or missing states look the same.",
             },
             Self::AmongOthers => &ReasonText {
                 cause: CacheMissCategory::Unexplained,

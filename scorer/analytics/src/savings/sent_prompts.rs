@@ -326,6 +326,11 @@ impl SentPrefixMatch<'_> {
         self.begins_with_tools && self.changed_part() == CacheMissReason::SystemText
     }
 
+    /// The length of the known prefix. It is an estimate unless that prefix was a whole prompt.
+    pub(super) fn known_tokens(&self) -> u32 {
+        self.tokens[0]
+    }
+
     /// The whole blocks that an engine has had; `held` where the difference is within the error.
     /// `is_exact` says that `held` is no estimate from the text.
     pub(super) fn sent_before(&self, held: u32, block: u32, is_exact: bool) -> u32 {

@@ -5,6 +5,9 @@
 //! A block counts as computed when it appears on a GPU. Left out are snapshots, replays, repairs of
 //! the index, blocks that come from another tier or a P2P source, and all blocks of decode engines in
 //! disaggregated prefill.
+//!
+//! A hybrid model's engine computes attention blocks again if it lacks a state or a window after them.
+//! Deltas report only a block's first copy, so that work is not counted, and the report says so.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -376,11 +379,15 @@ impl BlockCounterState {
             return;
         }
 
-        let share = share_with_tokens(view, blocks.holder, status);
+        let share = share_with_tokens(view, blocks, status);
         let tokens = |blocks: f64| (blocks * share * f64::from(model.block_size) + 0.5) as u64;
         let [computed, elsewhere, _loaded] = blocks.count_by_origin(view);
         let sums = self.pending.of(&model.name, tally, batch.now);
-        sums[SavingsCounterKind::Stored] += tokens((computed + elsewhere) as f64);
+        let stored = tokens((computed + elsewhere) as f64);
+        sums[SavingsCounterKind::Stored] += stored;
+        if status.markers[Medium::Gpu as usize] > 0 {
+            sums[SavingsCounterKind::StoredByHybrids] += stored;
+        }
         sums[SavingsCounterKind::StoredElsewhere] += tokens(elsewhere as f64);
         sums[SavingsCounterKind::SampledBlocks] += recomputed.sampled;
         sums[SavingsCounterKind::UnsampledBlocks] += blocks.keys.len() as u64 - recomputed.sampled;
@@ -422,13 +429,17 @@ fn last_copies<'a>(
 }
 
 /// The share of a holder's GPU keys that stand for tokens. The markers of a hybrid model's groups
-/// are keys too.
-fn share_with_tokens(view: &impl IndexView, holder: Holder, status: &PublisherStatus) -> f64 {
+/// are keys too, and a delta does not say which. The `status` already counts those among `blocks`.
+fn share_with_tokens(
+    view: &impl IndexView,
+    blocks: &NewBlocks<'_>,
+    status: &PublisherStatus,
+) -> f64 {
     let markers = status.markers[Medium::Gpu as usize];
     if markers == 0 {
         return 1.0;
     }
-    let held = view.held_by(holder)[Medium::Gpu as usize];
+    let held = view.held_by(blocks.holder)[Medium::Gpu as usize] + blocks.keys.len() as u64;
     1.0 - markers as f64 / held.max(markers) as f64
 }
 

@@ -54,9 +54,14 @@ pub(super) enum SavingsCounterKind {
     UnusedTokens,
     /// The sum of those tokens' times since their last use.
     UnusedTokenSeconds,
+    /// The requests with [`CacheMissReason::PartialBlock`], and the sum of their block sizes.
+    PartialBlocks,
+    PartialBlockSizes,
     /// This sum and all that follow come from events.
     Stored,
     StoredElsewhere,
+    /// The part of `Stored` from engines that announce states or windows.
+    StoredByHybrids,
     /// Stored blocks that are in the sample for larger caches, and those that are not.
     SampledBlocks,
     UnsampledBlocks,

@@ -205,6 +205,91 @@ fn miss_cause_of_resent_text_follows_the_index_trace() {
 }
 
 #[test]
+fn miss_is_blamed_on_a_hybrid_state_only_where_attention_blocks_were_held() {
+    const NO_STATE: &str = "768 not cacheable, for lack of a hybrid model's";
+    type Change = fn(&mut Decision);
+    #[rustfmt::skip]
+    let table: [(&str, u32, Change, &str); 7] = [
+        ("as predicted", 0, |_| (), NO_STATE),
+        ("another copy was evicted", 768, |_| (), NO_STATE),
+        ("the prefix's end was evicted", 1008, |_| (), "1008 evicted"),
+        ("just sent to another engine", 0, |it| it.endpoints[1].cached_tokens = 768, NO_STATE),
+        ("not reported", 0, |it| result_of(it).cached_tokens = None, NO_STATE),
+        ("learning", 0, |it| it.learning = true, NO_STATE),
+        ("learning, not reported", 0, |it| (it.learning, result_of(it).cached_tokens) = (true, None), "1024 new"),
+    ];
+
+    for (case, past_tokens, change, expected) in table {
+        let mut question = traced(decision("s1 u1 u2 u3", 0, [0, 0]), |trace| {
+            trace.attention_tokens = 768;
+            trace.past_tokens = past_tokens;
+        });
+        change(&mut question);
+
+        let said = explained(vec![question]);
+
+        assert!(said.starts_with(expected), "{case}: {said}");
+    }
+}
+
+#[test]
+fn hit_at_another_engine_comes_before_a_missing_hybrid_state() {
+    let question = traced(decision("s1 u1 u2 u3", 0, [0, 1]), |trace| {
+        trace.attention_tokens = 1008;
+    });
+
+    let causes = savings_of(vec![question]).causes;
+
+    let tokens = Vec::from_iter(causes.iter().map(|it| (it.cause.as_str(), it.tokens)));
+    assert_eq!(
+        tokens,
+        [("not_cacheable", 752), ("held_elsewhere", 256), ("new", 16)]
+    );
+    assert!(
+        causes[0]
+            .remedy
+            .contains("--prefix-cache-retention-interval")
+    );
+}
+
+/// Two prompts that share 1,024 tokens, of which the second engine's hit has the whole blocks.
+fn prompts_with_shared_prefix(block_size: u32) -> Vec<Decision> {
+    let hit = 1024 / block_size * block_size;
+    let mut second = traced(decision("s1 u1 a1 u2 u4", 10_000, [0, 0]), |trace| {
+        trace.block_size = block_size;
+        trace.held_tokens = hit;
+    });
+    result_of(&mut second).cached_tokens = Some(hit.into());
+    vec![decision("s1 u1 a1 u2 u3", 0, [0, 0]), second]
+}
+
+#[test]
+fn shared_prefix_that_ends_inside_a_large_block_is_not_new() {
+    for (block_size, expected) in [(2096, 1024), (784, 240), (48, 0)] {
+        let savings = savings_of(prompts_with_shared_prefix(block_size));
+
+        let tokens = tokens_of_reason(&savings, "partial_block");
+        assert_eq!(tokens, expected, "blocks of {block_size}");
+    }
+}
+
+#[test]
+fn remedy_for_a_partial_block_names_the_block_size_from_events_or_metrics() {
+    let with_events = prompts_with_shared_prefix(2096);
+    let mut before_any_event = with_events.clone();
+    before_any_event[1].trace.clear();
+    before_any_event[1].block_size = 2096;
+
+    for reports in [with_events, before_any_event] {
+        let causes = savings_of(reports).causes;
+
+        let remedy = &causes[1].remedy;
+        assert!(remedy.starts_with("The block size is 2096 "), "{remedy}");
+        assert!(remedy.contains("--prefix-match-unit"), "{remedy}");
+    }
+}
+
+#[test]
 fn miss_is_blamed_on_learning_only_for_another_engines_unindexed_prompt() {
     #[rustfmt::skip]
     let table = [
@@ -904,20 +989,49 @@ impl Engines {
 
     /// Messages up to `next`, the last of them `age_ms` old.
     fn publish(&self, engine: u32, next: u64, age_ms: u64, deltas: &[Delta]) -> [u64; 3] {
-        let status = Delta::Status(PublisherStatus {
-            publisher: publisher(engine),
-            model: "m".to_owned(),
-            cursor: Cursor {
-                incarnation: Incarnation(1),
-                next,
-                timestamp: Timestamp((NOW_MS - age_ms) * 1000),
-                trust: Trust::Exact,
-            },
-            parked: 0,
-            lost: 0,
-            markers: [0; 4],
-        });
+        let status = Delta::Status(status(engine, next, age_ms));
         self.observe(&[deltas, &[status]].concat())
+    }
+}
+
+fn status(engine: u32, next: u64, age_ms: u64) -> PublisherStatus {
+    PublisherStatus {
+        publisher: publisher(engine),
+        model: "m".to_owned(),
+        cursor: Cursor {
+            incarnation: Incarnation(1),
+            next,
+            timestamp: Timestamp((NOW_MS - age_ms) * 1000),
+            trust: Trust::Exact,
+        },
+        parked: 0,
+        lost: 0,
+        markers: [0; 4],
+    }
+}
+
+#[test]
+fn savings_from_a_hybrid_models_events_omit_markers_and_have_a_caveat() {
+    for markers in [0, 3] {
+        let engines = Engines::new();
+        let mut status = status(1, 1, 0);
+        status.markers[Medium::Gpu as usize] = markers;
+
+        engines.observe(&[
+            stored(1, Medium::Gpu, 0..8 + markers),
+            Delta::Status(status),
+        ]);
+
+        let savings = Savings::of(
+            Decisions::default().routed_requests(),
+            std::iter::once(&engines.1),
+            HOUR,
+            |_| None,
+            &BTreeSet::new(),
+        );
+        let events = savings.fleet.events.unwrap();
+        assert_eq!(events.computed_tokens, 8 * 16, "{markers} markers");
+        assert_eq!(events.caveat.is_some(), markers > 0);
     }
 }
 

@@ -3,10 +3,12 @@
 use proto_api::v1::PrefixTrace;
 use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::{Input, ScoreQuery};
-use proto_model::{Change, Medium};
+use proto_model::{Change, GroupNeeds, Medium};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings};
 use serde_json::json;
 
+use crate::common::groups::{group, publish_groups};
+use crate::common::trust::reason_of_miss;
 use crate::common::{World, publisher, recorded_model, space, stored, tokens};
 
 const BLOCK: u32 = 4;
@@ -47,6 +49,15 @@ fn evicted(prompt: &[u32], kept_blocks: usize) -> Change {
     }
 }
 
+/// An engine with a Mamba model computes the prompt, and keeps a state after `state_at` tokens.
+async fn publish_hybrid(world: &World, engine: &str, prompt: &[u32], state_at: usize) {
+    let states = (
+        group(1, GroupNeeds::State),
+        &[state_at / BLOCK as usize][..],
+    );
+    publish_groups(world, &publisher(engine, 0), prompt, &[states]).await;
+}
+
 /// Asks as a picker does.
 async fn trace_of(world: &World, input: Input) -> PrefixTrace {
     let query = ScoreQuery {
@@ -79,6 +90,53 @@ async fn trace_shows_a_prefix_as_unseen_then_held_elsewhere_then_evicted() {
     assert_eq!(held_past_unseen().await, [32, 0, 8]);
     publish(&world, OTHER, evicted(&prompt[..32], 3)).await;
     assert_eq!(held_past_unseen().await, [12, 32, 8]);
+}
+
+#[tokio::test]
+async fn trace_shows_attention_blocks_beyond_the_longest_hit_of_any_engine() {
+    let world = World::new().await;
+    let prompt = tokens(1, 40);
+    let held_past_attention = async || {
+        let trace = trace_of(&world, Input::Tokens(prompt.clone())).await;
+        [trace.held_tokens, trace.past_tokens, trace.attention_tokens]
+    };
+
+    publish_hybrid(&world, CANDIDATE, &prompt[..16], 8).await;
+    assert_eq!(held_past_attention().await, [8, 0, 16]);
+    publish_hybrid(&world, OTHER, &prompt[..24], 12).await;
+    assert_eq!(held_past_attention().await, [12, 0, 24]);
+
+    // The prompt's last block is computed in any case.
+    publish_hybrid(&world, "10.0.0.3:80", &prompt, 36).await;
+    assert_eq!(held_past_attention().await, [36, 0, 0]);
+}
+
+#[tokio::test]
+async fn trace_finds_the_only_hit_among_many_holders_of_attention_blocks() {
+    let world = World::new().await;
+    let prompt = tokens(1, 33);
+    publish_hybrid(&world, CANDIDATE, &prompt[..8], 8).await;
+    for engine in 1..=70 {
+        let state_at = if engine == 70 { 32 } else { 8 };
+        let address = format!("10.0.1.{engine}:80");
+        publish_hybrid(&world, &address, &prompt[..32], state_at).await;
+    }
+
+    let trace = trace_of(&world, Input::Tokens(prompt)).await;
+
+    assert_eq!(trace.held_tokens, 32);
+}
+
+#[tokio::test]
+async fn miss_at_a_vllm_without_the_state_has_the_reason_hybrid_state() {
+    let world = World::new().await;
+    let first_question = tokens(1, 40);
+    publish_hybrid(&world, CANDIDATE, &first_question, 40).await;
+    let second_question = [&first_question[..32], &tokens(2, 9)].concat();
+
+    let reason = reason_of_miss(&world, second_question, CANDIDATE).await;
+
+    assert_eq!(reason, "hybrid_state");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ import { find, plain } from './table.js';
  * @typedef {{label: string, tokens: number, share: number, detail: string | null, remedy: string, example: string | null,
  *   keys?: Requester[], tenants?: Requester[], conversations?: Requester[]}} Cause
  * @typedef {{computed_tokens: number, held_elsewhere_tokens: number, share: number, evicted_tokens: number,
- *   evicted_seconds_before: number | null, remedy: string | null}} Events
+ *   evicted_seconds_before: number | null, remedy: string | null, caveat?: string | null}} Events
  * @typedef {{model: string | null, hit_rate: number | null, causes: Cause[], events: Events | null,
  *   caveats?: string[], more_cache_note?: string | null, events_note?: string | null,
  *   more_cache: {times: number, saved_tokens: number, hit_rate: number | null}[]}} Sums
@@ -72,6 +72,6 @@ export function showSavings(savings) {
   redraw(find('#capacity h2 + p'), !note && (hasRates ? 'estimated cache hit rate' : 'estimated share of the computed tokens that it would save'));
   redraw(find('#capacity ol'), hasRates && today !== null && row('today', today, percent(today)), ...larger);
   const held = sums?.causes.length && events ? `By the engines’ KV events, ${percent(events.share)} of ${short(events.computed_tokens)} computed tokens were held by another engine.` : '';
-  redraw(find('#causes > p'), plain([...sums?.caveats ?? [], held].join(' ').trim(), 900));
+  redraw(find('#causes > p'), plain([...sums?.caveats ?? [], held, events?.caveat].join(' ').trim(), 1200));
   redraw(find('#capacity ol + p'), plain([note, sums?.events_note].join(' ').trim().replace(/`(.*?)`/g, '“$1”'), 600));
 }

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{PrefixTrace, PromptExtent};
-use proto_model::{BlockKey, Source};
+use proto_model::{BlockKey, Holder, Source};
 use scorer_analytics::SeenBlocks;
-use scorer_replica::{ReplicaContent, Replicas};
+use scorer_index::HolderFilter;
+use scorer_replica::{PublisherDirectory, ReplicaContent, Replicas};
 
 use super::index_query::{HolderMatch, IndexQuery};
 use super::matches::{LookupBuffers, add_matches};
@@ -19,6 +20,9 @@ use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 /// So many of the last tokenised blocks decide whether tokenising goes on.
 const TAIL_BLOCKS: usize = 256;
 
+/// Among more holders than this, a lookup is faster without a filter.
+const FILTERED_HOLDERS_MAX: usize = 64;
+
 /// Gathers the trace of one prompt from all stores and key plans.
 pub(crate) struct CacheMissTracer<'a> {
     /// In the order of the stores.
@@ -26,6 +30,8 @@ pub(crate) struct CacheMissTracer<'a> {
     /// The longest prefix that an engine holds, and the key of its last block.
     held_tokens: u32,
     last_held_key: Option<BlockKey>,
+    /// The longest prefix that a hybrid model's engine would reuse if it had a state or a window there.
+    attention_tokens: u32,
     /// Of the store and the plan that know the most of the prompt.
     furthest: Option<KnownPrefixLengths>,
 }
@@ -40,6 +46,15 @@ struct KnownPrefixLengths {
     past: usize,
     unseen: usize,
     has_engine_ended: bool,
+}
+
+/// The longest matches that engines have confirmed, in blocks. Each may be another engine's.
+#[derive(Default)]
+struct LongestMatches {
+    held: usize,
+    reusable: usize,
+    /// 0 unless the model is hybrid.
+    attention: usize,
 }
 
 /// The prompt's keys under one plan, and what one store's candidates hold of them.
@@ -58,6 +73,7 @@ impl<'a> CacheMissTracer<'a> {
             seen_by_store: replicas.seen_blocks().collect(),
             held_tokens: 0,
             last_held_key: None,
+            attention_tokens: 0,
             furthest: None,
         }
     }
@@ -75,25 +91,31 @@ impl<'a> CacheMissTracer<'a> {
         let content = traced.query.content;
         let block_size = traced.plan.space.block_size;
 
-        let (mut held, mut reusable) = longest_confirmed(content, traced.matches);
-        if traced.query.filter.is_some() && is_held(content, workspace.keys.get(held)) {
-            let among_all = traced.query.among_all();
+        let mut longest = LongestMatches::default();
+        longest.extend(content, traced.matches);
+        if let Some(next) = workspace.keys.get(longest.held)
+            && let Some(others) = other_holders(traced.query, *next)
+        {
             let mut matches = Vec::new();
-            add_matches(
-                &among_all,
-                traced.plan,
-                traced.source,
-                workspace,
-                &mut matches,
-            );
-            (held, reusable) = longest_confirmed(content, &matches);
+            add_matches(&others, traced.plan, traced.source, workspace, &mut matches);
+            longest.extend(content, &matches);
         }
+        let LongestMatches {
+            held,
+            reusable,
+            attention,
+        } = longest;
 
         let keys = &workspace.keys;
         if tokens(reusable, block_size) > self.held_tokens {
             self.held_tokens = tokens(reusable, block_size);
             self.last_held_key = Some(keys[reusable - 1]);
         }
+
+        // No state or window would let an engine reuse the blocks that these limits take off.
+        let attention = attention.min(traced.reuse.max_blocks);
+        let attention = attention.saturating_sub(traced.reuse.drops_last.into());
+        self.attention_tokens = self.attention_tokens.max(tokens(attention, block_size));
 
         let end = traced.reuse.max_blocks.clamp(held, keys.len());
         let reach = self.reach(traced, held, &keys[held..end]);
@@ -147,9 +169,15 @@ impl<'a> CacheMissTracer<'a> {
 
         let seen_blocks = self.seen_by_store[reach.store];
         let now = Instant::now();
+        let attention_tokens = if self.attention_tokens > self.held_tokens {
+            self.attention_tokens
+        } else {
+            0
+        };
         PrefixTrace {
             block_size: reach.block_size,
             held_tokens: self.held_tokens,
+            attention_tokens,
             last_held_key: self.last_held_key.map(|key| key.0),
             past_tokens: if reach.past > 0 { reach.tokens() } else { 0 },
             engine_ended: reach.has_engine_ended,
@@ -161,6 +189,25 @@ impl<'a> CacheMissTracer<'a> {
                 .map(millis)
                 .collect(),
             obstacle,
+        }
+    }
+}
+
+impl LongestMatches {
+    fn extend(&mut self, content: &ReplicaContent, matches: &[HolderMatch<'_>]) {
+        let directory = content.directory();
+        for found in matches {
+            let held = found.full.blocks as usize;
+            let reusable = found.reusable_blocks() as usize;
+            let attention = found.attention.map_or(0, |whole| whole.blocks as usize);
+
+            let is_longer =
+                held > self.held || reusable > self.reusable || attention > self.attention;
+            if is_longer && is_confirmed(&directory, found.holder) {
+                self.held = self.held.max(held);
+                self.reusable = self.reusable.max(reusable);
+                self.attention = self.attention.max(attention);
+            }
         }
     }
 }
@@ -183,19 +230,28 @@ fn obstacle_of(prepared: &PreparedPrompt) -> Obstacle {
     }
 }
 
-/// The most matched and the most reusable blocks that engines have confirmed.
-fn longest_confirmed(content: &ReplicaContent, matches: &[HolderMatch<'_>]) -> (usize, usize) {
-    let directory = content.directory();
-    let mut matched = 0;
-    let mut reusable = 0;
-    for found in matches {
-        let is_longer = found.full.blocks > matched || found.reusable_blocks() > reusable;
-        if is_longer && matches!(directory.holder(found.holder), Some((_, Source::Confirmed))) {
-            matched = matched.max(found.full.blocks);
-            reusable = reusable.max(found.reusable_blocks());
-        }
+/// A query for the holders of the block that `query` has left out. Only they can hold a longer prefix
+/// than its candidates. `None` if no engine is among them.
+fn other_holders<'a>(query: &IndexQuery<'a>, key: BlockKey) -> Option<IndexQuery<'a>> {
+    let candidates = query.filter.as_ref()?;
+    let holders = query.content.index().holders(key);
+    let directory = query.content.directory();
+
+    let others: HolderFilter = holders
+        .into_iter()
+        .map(|(holder, _)| holder)
+        .filter(|holder| !candidates.contains(holder) && is_confirmed(&directory, *holder))
+        .take(FILTERED_HOLDERS_MAX + 1)
+        .collect();
+    match others.len() {
+        0 => None,
+        1..=FILTERED_HOLDERS_MAX => Some(query.among(others)),
+        _ => Some(query.among_all()),
     }
-    (matched as usize, reusable as usize)
+}
+
+fn is_confirmed(directory: &PublisherDirectory, holder: Holder) -> bool {
+    matches!(directory.holder(holder), Some((_, Source::Confirmed)))
 }
 
 fn is_held(content: &ReplicaContent, key: Option<&BlockKey>) -> bool {
