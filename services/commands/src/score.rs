@@ -10,7 +10,7 @@ use proto_api::v1::{EndpointScore, PromptExtent, ScoreRequest, ScoreResponse, To
 use crate::cli::{ScoreArgs, ScoreInput};
 use crate::client::{scorer_client, status_error};
 use crate::progress::ProgressLine;
-use crate::table::{Table, escaped, reason_cell, reason_heading};
+use crate::table::{AttentionColumn, Table, escaped, reason_cell, reason_heading};
 
 /// The largest request body that is read from a file.
 const BODY_LIMIT: u64 = 64 << 20;
@@ -117,8 +117,20 @@ fn matches_table(answer: &ScoreResponse) -> String {
     }
 
     let reason = reason_heading(answer.endpoints.iter().map(EndpointScore::trust_reason));
+    let rows = answer.endpoints.iter().chain(&answer.peers);
+    let attention = AttentionColumn::of(rows.map(EndpointScore::attention_only_tokens));
     let mut table = Table::new([
-        "endpoint", "rank", "reusable", "gpu", "cpu", "disk", "remote", "score", "trust", reason,
+        "endpoint",
+        "rank",
+        "reusable",
+        attention.heading(),
+        "gpu",
+        "cpu",
+        "disk",
+        "remote",
+        "score",
+        "trust",
+        reason,
     ]);
     let own = answer.endpoints.iter().map(|endpoint| {
         (
@@ -137,6 +149,7 @@ fn matches_table(answer: &ScoreResponse) -> String {
             name,
             endpoint.rank.to_string(),
             endpoint.reusable_tokens.to_string(),
+            attention.cell(endpoint.attention_only_tokens()),
             medium.gpu.to_string(),
             medium.cpu.to_string(),
             medium.disk.to_string(),
@@ -146,7 +159,7 @@ fn matches_table(answer: &ScoreResponse) -> String {
             reason_cell(endpoint.trust_reason()),
         ]);
     }
-    table.render()
+    table.render() + attention.legend()
 }
 
 #[cfg(test)]
@@ -169,6 +182,24 @@ mod tests {
             text.contains("peer ohio") && text.contains("4096"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn score_table_shows_attention_blocks_without_a_hit() {
+        let holder = EndpointScore {
+            block_size: 528,
+            matched_tokens: 4224,
+            ..Default::default()
+        };
+
+        let text = matches_table(&ScoreResponse {
+            endpoints: vec![holder],
+            ..Default::default()
+        });
+
+        for words in ["reusable  attention", "0       4224", "Mamba state"] {
+            assert!(text.contains(words), "{text}");
+        }
     }
 
     #[test]

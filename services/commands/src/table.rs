@@ -40,6 +40,41 @@ pub(crate) fn reason_cell(reason: TrustReason) -> String {
     }
 }
 
+/// The column for a hybrid model's attention blocks beyond the hit. It is left out if no row has any.
+pub(crate) struct AttentionColumn {
+    is_shown: bool,
+}
+
+impl AttentionColumn {
+    pub(crate) fn of(mut tokens: impl Iterator<Item = u32>) -> Self {
+        Self {
+            is_shown: tokens.any(|tokens| tokens > 0),
+        }
+    }
+
+    pub(crate) fn heading(&self) -> &'static str {
+        if self.is_shown { "attention" } else { "" }
+    }
+
+    pub(crate) fn cell(&self, tokens: u32) -> String {
+        if self.is_shown {
+            tokens.to_string()
+        } else {
+            String::new()
+        }
+    }
+
+    /// The lines below the table.
+    pub(crate) fn legend(&self) -> &'static str {
+        if self.is_shown {
+            "attention: further tokens whose attention blocks the engine holds without a Mamba state or sliding window\n\
+             it computes them once more, and later prompts then hit, so routing counts them as nearly cached\n"
+        } else {
+            ""
+        }
+    }
+}
+
 /// Rows of text under a heading. Numeric columns are aligned right, others left. A column without
 /// a heading and without text is left out.
 pub struct Table<const N: usize> {

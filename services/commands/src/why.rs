@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::WhyArgs;
 use crate::engine_names::EngineNames;
-use crate::table::{Table, ago, escaped, or_dash};
+use crate::table::{AttentionColumn, Table, ago, escaped, or_dash};
 
 /// Decisions that the command lists.
 const LISTED_MAX: usize = 20;
@@ -351,15 +351,27 @@ fn explain_choice(decision: &Decision) -> String {
 
 /// A table of the candidates with the terms of their costs.
 fn explain_candidates(decision: &Decision) -> String {
+    let endpoints = decision.endpoints.iter();
+    let attention = AttentionColumn::of(endpoints.map(|endpoint| endpoint.attention_only_tokens));
     let mut table = Table::new([
-        "endpoint", "cached", "cost", "wait", "compute", "decode", "displace", "requests",
-        "waiting", "running",
+        "endpoint",
+        "cached",
+        attention.heading(),
+        "cost",
+        "wait",
+        "compute",
+        "decode",
+        "displace",
+        "requests",
+        "waiting",
+        "running",
     ]);
     let seconds = |seconds: f32| format!("{seconds:.3}");
     for endpoint in &decision.endpoints {
         table.row([
             name(endpoint),
             endpoint.cached_tokens.to_string(),
+            attention.cell(endpoint.attention_only_tokens),
             seconds(endpoint.wait + endpoint.compute + endpoint.decode + endpoint.displace),
             seconds(endpoint.wait),
             seconds(endpoint.compute),
@@ -371,7 +383,7 @@ fn explain_candidates(decision: &Decision) -> String {
         ]);
     }
 
-    let mut text = table.render();
+    let mut text = table.render() + attention.legend();
 
     let assumed = decision.prompt_tokens;
     let counted = prompt_tokens(decision);
@@ -461,6 +473,31 @@ mod tests {
         });
         assert_eq!(text.matches(lines).count(), 1, "{text}");
         assert_eq!(text.replace(lines, ""), explained(&Decision::default()));
+    }
+
+    #[test]
+    fn why_shows_attention_blocks_only_if_an_engine_has_some_beyond_its_hit() {
+        let text_with = |attention_only_tokens| {
+            let holder = ConsideredEndpoint {
+                address: "holder".to_owned(),
+                attention_only_tokens,
+                ..Default::default()
+            };
+            explained(&Decision {
+                endpoints: vec![holder, ConsideredEndpoint::default()],
+                ..Default::default()
+            })
+        };
+
+        let text = text_with(4224);
+        for words in [
+            "cached  attention",
+            "holder         0       4224",
+            "nearly cached",
+        ] {
+            assert!(text.contains(words), "{text}");
+        }
+        assert!(!text_with(0).contains("attention"));
     }
 
     #[test]

@@ -126,6 +126,28 @@ fn dashboard_prompt_lookup_shows_holders_and_detects_the_input_kind() {
     assert_eq!(input(r#"[{"role":"user"}]"#)[0], "chat");
 }
 
+#[test]
+fn dashboard_prompt_lookup_shows_attention_blocks_without_a_window() {
+    let standalone = start(Role::Standalone, &[]);
+    let mut engine = Engine::stepwise(&standalone, "exp-hybrid", "kv@10.9.8.7:8000@Qwen3-32B");
+    engine.publish(1);
+    settled(&standalone, &engine);
+
+    // The engine has kept a window only at the end of its prompt of 320 tokens.
+    let first_half: Vec<u32> = (0..161).map(|index| 18 + 5 * index).collect();
+    let browser = Browser::open(&standalone.http());
+    browser.click("a[href='#ask']");
+    wait_for("the model", || {
+        (browser.run("return document.querySelector('#ask input').value") == "Qwen3-32B")
+            .then_some(())
+    });
+    browser.write("#ask textarea", &json!(first_half).to_string());
+    browser.click("#ask button");
+
+    browser.shows("#ask .said", "1 of 1 engines of Qwen3-32B hold a part");
+    browser.shows("#ask tbody", "the attention blocks up to token 160, but no");
+}
+
 fn gateway(engines: &[&str]) -> RunningKvatlas {
     let mut server = prepare(Role::Gateway, &[]);
     server.flags("--endpoint", engines);
@@ -246,6 +268,33 @@ fn dashboard_scales_estimates_and_caps_tracked_predictions_to_the_prompt_length(
         let shown = shown.as_str().expect("text");
         assert!(shown.contains(&format!("{predicted} estimated")), "{shown}");
         assert!(shown.contains("for the 900 prompt tokens"), "{shown}");
+    }
+}
+
+#[test]
+fn dashboard_request_view_shows_attention_blocks_only_if_an_engine_has_some() {
+    let gateway = gateway(&[&engine()]);
+    assert_eq!(send(&gateway, "one", CHAT), 200);
+    let mut decision = wait_for("the decision", || {
+        let listed: Value = gateway.get("/v1/decisions").1.parse().ok()?;
+        listed["decisions"].get(0).cloned()
+    });
+
+    let browser = Browser::open(&gateway.http());
+    for tokens in [0, 784] {
+        decision["endpoints"][0]["attention_only_tokens"] = json!(tokens);
+
+        let shown = browser.run(&format!(
+            "return import('./requests.js').then((it) => {{
+                it.explain('one', {decision});
+                return document.querySelector('#why').innerText.toLowerCase();
+            }})"
+        ));
+
+        let shown = shown.as_str().expect("text");
+        for words in ["attention only", "\t784\t", "nearly cached"] {
+            assert_eq!(shown.contains(words), tokens > 0, "{shown}");
+        }
     }
 }
 

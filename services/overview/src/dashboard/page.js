@@ -184,6 +184,9 @@ async function followRequests(overview) {
 
 const wholeBlocks = (row) => (row.block_size ? Math.floor(row.prompt_tokens / row.block_size) : 0);
 
+// A hybrid model's `matched_blocks` end at its hit, and its attention blocks may go on.
+const heldBlocks = (row) => Math.max(row.matched_blocks, row.block_size ? Math.floor(row.matched_tokens / row.block_size) : 0);
+
 // Where the match ends, and why.
 function ending(row) {
   if (row.isPeer) return `estimated from a sample of its blocks${row.unheard_ms ? ', before it was lost' : ''}`;
@@ -197,6 +200,9 @@ function ending(row) {
   const whole = wholeBlocks(row);
   if (whole === 0) return `the prompt is shorter than a block of ${row.block_size} tokens`;
   if (row.matched_blocks >= whole) return `it holds every whole block${note}`;
+  if (heldBlocks(row) > row.matched_blocks) {
+    return `it holds the attention blocks up to token ${count(row.matched_tokens)}, but no Mamba state or sliding window to continue from there${note}`;
+  }
   const from = row.matched_blocks * row.block_size;
   const tokens = `tokens ${count(from + 1)} to ${count(from + row.block_size)}`;
   return `block ${count(row.matched_blocks + 1)} (${tokens}) is not there: never computed there, or dropped since${note}`;
@@ -206,7 +212,7 @@ const holders = new Table(find('#ask .rows'), [
   { name: 'engine', of: (row) => (row.isPeer ? `peer ${row.cluster}` : nameOf(row)) },
   { name: 'reusable tokens', of: (row) => row.reusable_tokens },
   {
-    name: 'blocks', of: (row) => row.matched_blocks, text: (row) => `${count(row.matched_blocks)} of ${count(wholeBlocks(row))}`,
+    name: 'blocks', of: heldBlocks, text: (row) => `${count(heldBlocks(row))} of ${count(wholeBlocks(row))}`,
     look: 'bar', paint: (cell, row) => bar(cell, row.by_medium, wholeBlocks(row) * row.block_size),
   },
   { name: 'where it ends', of: ending, text: ending, look: 'long' },
@@ -248,7 +254,7 @@ async function ask(event) {
     warnings.push(...scores.warnings);
     const peers = (scores.peers ?? []).map((row) => ({ ...row, isPeer: true }));
     rows = [...scores.endpoints, ...peers].map((row) => ({ ...row, prompt_tokens: scores.prompt_tokens ?? 0 }));
-    const holding = scores.endpoints.filter((row) => row.matched_blocks > 0).length;
+    const holding = scores.endpoints.filter((row) => heldBlocks(row) > 0).length;
     const ofPeers = scores.peer_states ? ` and ${peers.length} of ${scores.peer_states.length} peer clusters` : '';
     said.textContent = `${count(holding)} of ${count(scores.endpoints.length)} engines of ${plain(scores.model)}${ofPeers} hold a part of these ${count(scores.prompt_tokens ?? 0)} tokens`;
   } catch (error) {

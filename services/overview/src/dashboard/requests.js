@@ -6,8 +6,8 @@ import { count, find, plain, Table } from './table.js';
 
 /**
  * An entry of `GET /v1/decisions`; `openapi.yaml` describes it.
- * @typedef {{address: string, cached_tokens: number, wait: number, compute: number, decode: number, displace: number,
- *   requests: number, waiting: number | null, running: number | null, peer?: {name: string}}} Candidate
+ * @typedef {{address: string, cached_tokens: number, attention_only_tokens?: number, wait: number, compute: number, decode: number,
+ *   displace: number, requests: number, waiting: number | null, running: number | null, peer?: {name: string}}} Candidate
  * @typedef {{served_by: string, status: number | null, complete: boolean, predicted_tokens: number | null, cached_tokens: number | null,
  *   prompt_tokens: number | null, duration_us: number | null, first_token_us: number | null, refusal: string | null}} Result
  * @typedef {{new: number, held_elsewhere: number, evicted: number, changed: number, rewritten?: number, not_cacheable?: number, not_indexed?: number,
@@ -32,6 +32,8 @@ const REASONS = {
   spill: 'another engine has more of the prompt cached, but a higher cost',
   only: 'there is no other candidate',
 };
+
+const ATTENTION_ONLY = 'attention blocks without a state or window count as nearly cached: the engine computes them once more, and later prompts then hit';
 
 /** The fields that say whose request it was. The server filters by them. */
 const REQUESTER = /** @type {const} */ (['key', 'tenant', 'conversation']);
@@ -142,11 +144,15 @@ const seconds = (name, hint) => ({ name, hint, of: (row) => row[name], text: (ro
 const costs = [
   { name: 'engine', of: (row) => (row.peer ? `peer ${row.peer.name}` : nameOf(row.address)) },
   { name: 'cached', of: (row) => row.cached_tokens, hint: 'tokens of the prompt that need not be computed there' },
+  {
+    name: 'attention only', of: (row) => row.attention_only_tokens || undefined,
+    hint: 'further tokens whose attention blocks are there, without a Mamba state or sliding window',
+  },
   { name: 'cost', of: costOf, text: (row) => `${costOf(row).toFixed(3)} s`, hint: 'what the request costs its user and the others there' },
   seconds('wait', 'seconds for earlier prompts, room in the cache and the adapter'),
   seconds('compute', 'seconds for what is not cached there'),
   seconds('decode', 'seconds by which the larger batch slows responses'),
-  seconds('displace', 'seconds for prefixes that lose their room'),
+  seconds('displace', 'seconds for prefixes that lose their room, and for passing over attention blocks'),
   { name: 'in flight', of: (row) => row.requests, hint: 'requests of the picker that are not finished' },
   { name: 'waiting', of: (row) => row.waiting, hint: 'requests, as the engine says' },
   { name: 'running', of: (row) => row.running, hint: 'requests, as the engine says' },
@@ -229,6 +235,7 @@ function facts(row) {
       result?.first_token_us && `first token after ${time(result.first_token_us)}`, result?.duration_us && `ended after ${time(result.duration_us)}`)],
     ['Model', plain(row.model)],
     ['Choice', choice && `${plain(nameOf(choice.address))}, one of ${count(row.eligible)}: ${REASONS[row.reason] ?? plain(row.reason)}`],
+    ['Hybrid model', row.endpoints.some((candidate) => candidate.attention_only_tokens) && ATTENTION_ONLY],
     ['Last tried', choice && engineOf(row) !== choice.address && plain(nameOf(engineOf(row)))],
     ['Prefill', row.prefill && plain(nameOf(row.prefill))],
     ['Fetched', row.source && `${count(row.fetched_tokens)} tokens from ${plain(nameOf(row.source))}`],
