@@ -5,3 +5,4 @@ pub(crate) mod engine;
 pub(crate) mod metrics;
 pub(crate) mod models;
 pub(crate) mod transfers;
+mod turn_states;

@@ -1,7 +1,13 @@
 //! An engine's KV cache on numbered blocks. The least recently used blocks are evicted first, and
-//! the end of a prompt before its beginning.
+//! the end of a prompt before its beginning. A hybrid model's states share the blocks, and are evicted
+//! separately from its attention blocks.
 
 use std::collections::VecDeque;
+
+use super::turn_states::TurnStates;
+
+/// The size of a state. Qwen3.5 has three groups of Mamba layers, and each takes a block.
+const STATE_BLOCKS: u32 = 3;
 
 /// The blocks that one sequence has freed, in the reverse order of their eviction.
 struct FreedBlocks<'a> {
@@ -39,8 +45,9 @@ pub(crate) struct Cache<'a> {
     freed_by: Vec<u32>,
     freed: VecDeque<FreedBlocks<'a>>,
     lists: u32,
-    /// With a hybrid model, by block: whether the state of the Mamba layers at its end is cached.
-    states: Option<Vec<bool>>,
+    /// With a hybrid model, by block: the list whose unnamed blocks got the state at its end; 0 if none did.
+    state_lists: Option<Vec<u32>>,
+    turn_states: TurnStates,
     /// With late events, by block: when it was last stored or evicted.
     changed_at: Option<Vec<f32>>,
     /// The time of the changes that follow.
@@ -59,15 +66,20 @@ impl<'a> Cache<'a> {
             freed_by: vec![0; distinct_blocks],
             freed: VecDeque::new(),
             lists: 0,
-            states: None,
+            state_lists: None,
+            turn_states: TurnStates::default(),
             changed_at: None,
             now: 0.0,
         }
     }
 
-    /// From now on, a hit must end where [`Self::keep_state`] has kept a state.
+    /// From now on, a hit must end where [`Self::keep_states`] has kept a state.
     pub(crate) fn require_states(&mut self) {
-        self.states = Some(vec![false; self.users.len()]);
+        self.state_lists = Some(vec![0; self.users.len()]);
+    }
+
+    pub(crate) fn is_hybrid(&self) -> bool {
+        self.state_lists.is_some()
     }
 
     /// From now on, [`Self::find_at`] can look into the past.
@@ -96,18 +108,63 @@ impl<'a> Cache<'a> {
 
     /// The number of these cached blocks that a request need not compute.
     pub(crate) fn reusable(&self, cached: &[u32]) -> usize {
-        let Some(states) = &self.states else {
+        if !self.is_hybrid() {
             return cached.len();
-        };
-        let last = cached.iter().rposition(|block| states[*block as usize]);
+        }
+        let last = cached.iter().rposition(|block| self.has_state(*block));
         last.map_or(0, |position| position + 1)
     }
 
-    /// Keeps the state at the end of these cached blocks, for as long as the last of them stays.
-    pub(crate) fn keep_state(&mut self, cached: &[u32]) {
-        if let (Some(states), Some(last)) = (&mut self.states, cached.last()) {
-            states[*last as usize] = true;
+    /// Keeps the states of a computed prompt as vLLM 0.36 does: at its hit, where it has left the cached
+    /// attention blocks, and at its end. The first two are given as numbers of leading blocks.
+    pub(crate) fn keep_states(&mut self, prompt: &[u32], hit_blocks: usize, shared_blocks: usize) {
+        let Some(&end) = prompt.last().filter(|_| self.is_hybrid()) else {
+            return;
+        };
+        let hit = prompt[..hit_blocks].last().copied();
+        let branch = (shared_blocks > hit_blocks).then(|| prompt[shared_blocks - 1]);
+
+        if let Some(superseded) = self.turn_states.add(hit, branch, end) {
+            self.drop_state(superseded);
         }
+        for block in hit.into_iter().chain(branch).chain([end]) {
+            self.keep_state(block);
+        }
+    }
+
+    /// Makes the state at the end of a block the most recently used one, unless running sequences leave
+    /// no room for it.
+    fn keep_state(&mut self, block: u32) {
+        if self.in_use + STATE_BLOCKS > self.capacity {
+            return;
+        }
+        self.drop_state(block);
+        self.evict(STATE_BLOCKS);
+
+        self.lists += 1;
+        self.freed.push_back(FreedBlocks {
+            number: self.lists,
+            named: &[],
+            unnamed: STATE_BLOCKS,
+        });
+        if let Some(lists) = &mut self.state_lists {
+            lists[block as usize] = self.lists;
+        }
+    }
+
+    fn drop_state(&mut self, block: u32) {
+        if let Some(at) = self.state_position(block) {
+            self.empty += std::mem::take(&mut self.freed[at].unnamed);
+        }
+    }
+
+    fn has_state(&self, block: u32) -> bool {
+        self.state_position(block)
+            .is_some_and(|at| self.freed[at].unnamed == STATE_BLOCKS)
+    }
+
+    fn state_position(&self, block: u32) -> Option<usize> {
+        self.position(self.state_lists.as_ref()?[block as usize])
     }
 
     /// Adds blocks that no sequence uses, or notes their use if it has them.
@@ -216,9 +273,6 @@ impl<'a> Cache<'a> {
                 };
                 let last = *last as usize;
                 self.freed_by[last] = 0;
-                if let Some(states) = &mut self.states {
-                    states[last] = false;
-                }
                 if let Some(changed_at) = &mut self.changed_at {
                     changed_at[last] = self.now;
                 }
@@ -233,4 +287,56 @@ fn take(available: &mut u32, wanted: &mut u32) {
     let taken = (*available).min(*wanted);
     *available -= taken;
     *wanted -= taken;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hybrid_cache<'a>(usable_blocks: u32) -> Cache<'a> {
+        let mut cache = Cache::new(usable_blocks + 1, 100);
+        cache.require_states();
+        cache
+    }
+
+    /// The cached attention blocks of a prompt, and its hit.
+    fn held(cache: &Cache<'_>, prompt: &[u32]) -> (usize, usize) {
+        let found = cache.find(prompt);
+        (found, cache.reusable(&prompt[..found]))
+    }
+
+    fn compute<'a>(cache: &mut Cache<'a>, prompt: &'a [u32]) {
+        let (shared, hit) = held(cache, prompt);
+        let mut allocation = Allocation::default();
+        assert!(cache.grow(&mut allocation, prompt, prompt.len() as u32));
+        cache.keep_states(prompt, hit, shared);
+        cache.free(&mut allocation, prompt);
+    }
+
+    #[test]
+    fn hybrid_state_takes_memory_and_is_evicted_before_its_attention_blocks() {
+        let mut cache = hybrid_cache(4 + 2 * STATE_BLOCKS);
+        compute(&mut cache, &[0, 1]);
+        compute(&mut cache, &[2, 3]);
+        assert_eq!(held(&cache, &[0, 1]), (2, 2));
+
+        cache.store(&[4]);
+
+        assert_eq!(held(&cache, &[0, 1]), (2, 0));
+        assert_eq!(held(&cache, &[2, 3]), (2, 2));
+    }
+
+    #[test]
+    fn hybrid_chat_keeps_the_states_of_its_last_two_turns_and_of_a_shared_prefix() {
+        let chat = [0, 1, 2, 3, 4, 5];
+        let mut cache = hybrid_cache(100);
+        compute(&mut cache, &[0, 9]);
+
+        for blocks in 2..=chat.len() {
+            compute(&mut cache, &chat[..blocks]);
+        }
+
+        let hits = [1, 2, 3, 4, 5, 6].map(|blocks| held(&cache, &chat[..blocks]).1);
+        assert_eq!(hits, [1, 1, 1, 1, 5, 6]);
+    }
 }

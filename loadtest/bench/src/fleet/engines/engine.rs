@@ -159,10 +159,10 @@ impl<'a> Engine<'a> {
         self.cache.reusable(&request.blocks[..found])
     }
 
-    /// As [`Self::cached_blocks`], by the events that the engine had published at this time.
-    pub(crate) fn announced_blocks(&self, request: &Request, time: f64) -> usize {
-        let found = self.cache.find_at(&request.blocks, time as f32);
-        self.cache.reusable(&request.blocks[..found])
+    /// The leading blocks of a prompt that the engine's events had announced at this time. With a hybrid
+    /// model these are attention blocks, which may lack a state.
+    pub(crate) fn announced_blocks<'r>(&self, request: &'r Request, time: f64) -> &'r [u32] {
+        &request.blocks[..self.cache.find_at(&request.blocks, time as f32)]
     }
 
     /// The number of leading blocks of a prompt that the CPU tier has.
@@ -384,10 +384,9 @@ impl<'a> Engine<'a> {
                 Role::Both | Role::Prefill => sequence.cached_tokens.unwrap_or(0),
             };
             if sequence.tokens == request.prompt_tokens {
-                // vLLM 0.32 keeps a state at the prompt's end, and where the prompt leaves a cached one.
-                self.cache.keep_state(&request.blocks);
+                let hit_blocks = (cached_tokens / self.block_tokens) as usize;
                 self.cache
-                    .keep_state(&request.blocks[..sequence.shared_blocks]);
+                    .keep_states(&request.blocks, hit_blocks, sequence.shared_blocks);
 
                 sequence.first_token_at = now;
                 metrics.prompts += 1;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use common_live::LiveViewHub;
 use proto_api::{Failure, FailureKind, v1};
+use proto_model::ATTENTION_ONLY_WEIGHT;
 use router_decision::{ScorerApi, ScorerRequest, stable_hash};
 use tokio::sync::{mpsc, oneshot};
 
@@ -52,6 +53,8 @@ pub(crate) struct CachedPrefixBlocks {
     pub(crate) in_tier: u32,
     /// By recorded routes.
     pub(crate) routed: u32,
+    /// On the GPU, with a state or without. Only with a hybrid model is this more than `on_gpu`.
+    pub(crate) attention: u32,
 }
 
 /// Passes calls to the simulation, which owns the caches.
@@ -75,7 +78,7 @@ pub(super) enum QueuedScorerCall {
     Record(v1::RecordRouteRequest),
 }
 
-/// Asks about the `named` engines, and about the `count` engines with the longest prefixes.
+/// Asks about the `named` engines, and about the `count` engines with the best prefixes.
 pub(super) struct BestHoldersQuery {
     named: Vec<usize>,
     count: usize,
@@ -183,26 +186,43 @@ impl QueuedScorerCall {
 }
 
 impl CachedPrefixBlocks {
-    pub(crate) fn blocks(self) -> u32 {
+    fn hit(self) -> u32 {
         self.on_gpu.max(self.in_tier).max(self.routed)
+    }
+
+    /// The attention blocks beyond the hit.
+    fn attention_only(self) -> u32 {
+        self.attention.saturating_sub(self.hit())
+    }
+
+    fn weighted(self) -> f64 {
+        f64::from(self.hit()) + ATTENTION_ONLY_WEIGHT * f64::from(self.attention_only())
     }
 }
 
 impl BestHoldersQuery {
-    /// Keeps the engines that are asked about, and returns the most blocks of any other.
+    /// Keeps the engines that are asked about, and returns the longest hit of any other.
     fn select(&self, engines: &mut Vec<usize>, held: &[CachedPrefixBlocks]) -> u32 {
         let is_named = |engine: &usize| self.named.contains(engine);
-        engines.retain(|engine| held[*engine].blocks() > 0);
+        engines.retain(|engine| held[*engine].weighted() > 0.0);
         engines.sort_by_cached_key(|engine| {
+            // Positive floats have the order of their bits.
+            let weighted = held[*engine].weighted().to_bits();
             let tie = stable_hash(&(self.seed, engine));
-            (Reverse(held[*engine].blocks()), !is_named(engine), tie)
+            (Reverse(weighted), !is_named(engine), tie)
         });
 
-        let best_unlisted = engines
-            .iter()
-            .skip(self.count)
-            .find(|engine| !is_named(engine));
-        let unlisted_blocks = best_unlisted.map_or(0, |engine| held[*engine].blocks());
+        // The best hit is listed even if many holders have more attention blocks.
+        let best_hit = (0..engines.len()).min_by_key(|at| Reverse(held[engines[*at]].hit()));
+        if let Some(at) = best_hit {
+            engines[..=at].rotate_right(1);
+        }
+
+        let unlisted = engines.iter().skip(self.count).filter(|it| !is_named(it));
+        let unlisted_blocks = unlisted
+            .map(|engine| held[*engine].hit())
+            .max()
+            .unwrap_or(0);
 
         engines.truncate(self.count);
         engines.retain(|engine| !is_named(engine));
@@ -225,6 +245,11 @@ impl PrefixLookupResult {
     ) -> v1::ScoreResponse {
         let mut engines = pool.present();
         let unlisted_blocks = best_holders.map(|best| best.select(&mut engines, &self.held));
+
+        // Holders without a hit follow all hits.
+        engines.sort_by_key(|engine| {
+            self.held[*engine].hit() == 0 && self.held[*engine].attention > 0
+        });
 
         let engine_row = |engine| self.row(pool.address_of(engine), self.held[engine]);
         let peer_row = |(cluster, tokens): (usize, &u32)| v1::EndpointScore {
@@ -249,15 +274,15 @@ impl PrefixLookupResult {
     }
 
     fn row(&self, address: &str, held: CachedPrefixBlocks) -> v1::EndpointScore {
-        let reusable_tokens = self.tokens(held.blocks());
+        let reusable_tokens = self.tokens(held.hit());
         let gpu = self.tokens(held.on_gpu.max(held.routed));
         let cpu = reusable_tokens - gpu;
         let weighted_tokens = f64::from(gpu) + CPU_WEIGHT * f64::from(cpu);
 
         v1::EndpointScore {
             address: address.to_owned(),
-            matched_blocks: held.blocks(),
-            matched_tokens: held.blocks() * self.block_tokens,
+            matched_blocks: held.hit(),
+            matched_tokens: (held.hit() + held.attention_only()) * self.block_tokens,
             reusable_tokens,
             speculative_tokens: reusable_tokens - self.tokens(held.on_gpu.max(held.in_tier)),
             servable_tokens: self.tokens(held.in_tier),
@@ -272,5 +297,70 @@ impl PrefixLookupResult {
             profile: v1::Profile::Content.into(),
             ..Default::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::pickers::RouterDeploymentSetup;
+
+    /// The answer about hybrid engines with these hits and attention blocks. Blocks have 100 tokens.
+    fn answer(engines: &[(u32, u32)], best_holders: Option<usize>) -> v1::ScoreResponse {
+        let held = engines
+            .iter()
+            .map(|&(on_gpu, attention)| CachedPrefixBlocks {
+                on_gpu,
+                attention,
+                ..CachedPrefixBlocks::default()
+            });
+        let lookup = PrefixLookupResult {
+            prompt_tokens: 4_000,
+            block_tokens: 100,
+            blocks: 40,
+            keys: Vec::new(),
+            held: held.collect(),
+            at_peers: Vec::new(),
+        };
+
+        let pool = Pool::new(&RouterDeploymentSetup::new(engines.len(), 1, 0), 0);
+        let best_holders = best_holders.map(|count| BestHoldersQuery {
+            named: Vec::new(),
+            count,
+            seed: 1,
+        });
+        lookup.into_response(&pool, best_holders)
+    }
+
+    fn listed(response: &v1::ScoreResponse) -> Vec<usize> {
+        let rows = response.endpoints.iter();
+        rows.map(|row| number_in(&row.address)).collect()
+    }
+
+    #[test]
+    fn hybrid_score_is_cut_to_the_hit_except_for_matched_tokens() {
+        let response = answer(&[(0, 30), (10, 20)], None);
+
+        assert_eq!(listed(&response), [1, 0]);
+        let figures = |row: &v1::EndpointScore| {
+            (
+                row.matched_tokens,
+                row.matched_blocks,
+                row.reusable_tokens,
+                row.score,
+            )
+        };
+        assert_eq!(figures(&response.endpoints[0]), (2_000, 10, 1_000, 0.25));
+        assert_eq!(figures(&response.endpoints[1]), (3_000, 0, 0, 0.0));
+    }
+
+    #[test]
+    fn hybrid_best_holders_are_the_best_hit_and_the_longest_weighted_matches() {
+        let engines = [(0, 30), (5, 5), (0, 20), (8, 8), (6, 6), (0, 0)];
+
+        let response = answer(&engines, Some(2));
+
+        assert_eq!(listed(&response), [3, 0]);
+        assert_eq!(response.unlisted_blocks, Some(6));
     }
 }

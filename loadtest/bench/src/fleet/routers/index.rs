@@ -121,7 +121,10 @@ impl<'a> SimulatedRouteIndex<'a> {
             return Vec::new();
         };
         let longest = |cluster: &[CachedPrefixBlocks]| {
-            let blocks = cluster.iter().map(|held| held.on_gpu).max();
+            let blocks = cluster
+                .iter()
+                .map(|held| held.on_gpu.max(held.attention))
+                .max();
             lookup.tokens(blocks.unwrap_or(0))
         };
         let held: Vec<_> = lookup.held.chunks(engines).map(longest).collect();
@@ -154,7 +157,8 @@ impl Index for IndexWithCaches<'_, '_> {
 
         let cached = |engine: &Engine<'_>| {
             let in_tier = engine.tier_blocks(request) as u32;
-            let mut on_gpu = engine.announced_blocks(request, published_at) as u32;
+            let announced = engine.announced_blocks(request, published_at);
+            let mut on_gpu = engine.cache.reusable(announced) as u32;
             if engine.has_free_tier() {
                 on_gpu = on_gpu.max(in_tier);
             }
@@ -162,6 +166,7 @@ impl Index for IndexWithCaches<'_, '_> {
                 on_gpu,
                 in_tier,
                 routed: 0,
+                attention: announced.len() as u32,
             }
         };
         let mut held: Vec<_> = self.engines.iter().map(cached).collect();
@@ -169,7 +174,10 @@ impl Index for IndexWithCaches<'_, '_> {
         let routes = &mut self.index.routes;
         let expired = routes.partition_point(|route| route.expires_at <= now);
         routes.drain(..expired);
-        for route in routes {
+
+        // A route does not tell where a hybrid engine will keep a state.
+        let counts = |route: &&Route| !self.engines[route.engine].cache.is_hybrid();
+        for route in routes.iter().filter(counts) {
             let routed = &mut held[route.engine].routed;
             let further = keys.iter().zip(&route.keys).skip(*routed as usize);
             *routed += further.take_while(|(own, other)| own == other).count() as u32;
