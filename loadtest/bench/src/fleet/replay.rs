@@ -9,7 +9,7 @@ use self::setup::ReplaySetup;
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, Role};
 use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination};
-use crate::fleet::results::figures::{ReplayStatistics, ReplayedRequestResult};
+use crate::fleet::results::figures::{ReplayStatistics, ReplayedRequestResult, measured};
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
 use crate::fleet::traffic::trace::{Request, Trace};
 
@@ -36,7 +36,10 @@ pub(crate) fn replay<'a>(
     };
     let mut replay = Replay::new(trace, setup, transfers);
     replay.run_until(f64::INFINITY, router);
-    ReplayStatistics::with_objective(&replay.records(), setup.pickers.ttft_objective)
+
+    let sent = replay.records();
+    let measured = measured(&sent, setup.warm_up);
+    ReplayStatistics::of_part(&sent, measured, setup.pickers.ttft_objective)
 }
 
 pub(crate) struct Replay<'a> {

@@ -9,6 +9,7 @@ use simulator::engine::EngineConfig;
 use super::SCRAPE_SECONDS;
 use super::conditions::FleetConditions;
 use crate::fleet::pickers::{PICKERS_MAX, RelayOptions, RouterDeploymentSetup};
+use crate::fleet::results::figures::WARM_UP;
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, hash_of};
 
 /// Requests of one replay of sessions, unless a number is given.
@@ -27,6 +28,8 @@ pub(crate) struct ReplaySetup {
     pub(crate) pause_max: f64,
     /// Only so many requests are sent.
     pub(crate) requests_max: Option<usize>,
+    /// The share of the requests that come first, and are not measured.
+    pub(crate) warm_up: f64,
     /// The load swells and falls again within this many seconds, and then ends.
     pub(crate) wave_seconds: Option<f64>,
     /// No new request is sent after this time.
@@ -60,7 +63,7 @@ pub(crate) enum RequestForm {
     /// A plain completion with a header that names its conversation.
     #[default]
     SessionHeader,
-    /// A list of messages. Only for generated traffic, whose texts never shrink.
+    /// A list of messages. Only for generated traffic, whose conversations have their turns in a row.
     Chat,
     /// A plain completion.
     Text,
@@ -118,6 +121,7 @@ impl ReplaySetup {
             load,
             pause_max: PAUSE_MAX,
             requests_max: None,
+            warm_up: WARM_UP,
             wave_seconds: None,
             end_seconds: f64::INFINITY,
             conditions: FleetConditions::default(),

@@ -3,7 +3,7 @@
 use crate::fleet::traffic::trace::Request;
 use crate::quantiles::SortedSamples;
 
-/// The share of the requests that fill the caches, and are not measured.
+/// The usual share of the requests that fill the caches, and are not measured.
 pub(crate) const WARM_UP: f64 = 0.15;
 
 pub(crate) const COLUMNS: [&str; 10] = [
@@ -93,9 +93,9 @@ pub(crate) struct ReplayStatistics {
     pub(crate) spreads: [f64; LatencyMetric::ALL.len()],
 }
 
-/// The requests after the warm-up.
-pub(crate) fn measured<T>(sent: &[T]) -> &[T] {
-    &sent[(sent.len() as f64 * WARM_UP) as usize..]
+/// The requests after the first share `warm_up`.
+pub(crate) fn measured<T>(sent: &[T], warm_up: f64) -> &[T] {
+    &sent[(sent.len() as f64 * warm_up) as usize..]
 }
 
 impl ReplayedRequestResult {
@@ -107,14 +107,7 @@ impl ReplayedRequestResult {
 impl ReplayStatistics {
     /// `sent` are all requests, in the order of their first tries.
     pub(crate) fn of(sent: &[(&Request, ReplayedRequestResult)]) -> Self {
-        Self::with_objective(sent, None)
-    }
-
-    pub(crate) fn with_objective(
-        sent: &[(&Request, ReplayedRequestResult)],
-        objective: Option<f64>,
-    ) -> Self {
-        Self::of_part(sent, measured(sent), objective)
+        Self::of_part(sent, measured(sent, WARM_UP), None)
     }
 
     /// Measures `all`, which is a part of `sent`.

@@ -12,7 +12,7 @@ use crate::fleet::pickers::{
     BYTES_PER_TOKEN, Decision, MODEL, Pickers, RouterDeploymentSetup, SimulatedRequest, text_of,
 };
 use crate::fleet::replay::setup::{ClientOptions, ReplaySetup, RequestForm};
-use crate::fleet::traffic::trace::{Trace, hash_of};
+use crate::fleet::traffic::trace::{Request, Trace, hash_of};
 
 pub(crate) struct KvatlasRouterAdapter<'a> {
     pub(crate) pickers: Pickers,
@@ -87,7 +87,8 @@ impl<'a> KvatlasRouterAdapter<'a> {
             .submit(picker, prompt, &mut self.index.of(engines));
     }
 
-    /// A chat has a message for the whole blocks that each of its turns has added.
+    /// A chat has a message for the whole blocks that each of its turns has added. An earlier turn's message
+    /// lacks what the history has left out.
     fn message_ends(&self, arrival: &Arrival<'_>) -> Vec<usize> {
         if self.clients.form != RequestForm::Chat {
             return Vec::new();
@@ -96,9 +97,13 @@ impl<'a> KvatlasRouterAdapter<'a> {
         let block_bytes = self.trace.block_tokens as usize * BYTES_PER_TOKEN;
         let earlier = self.trace.requests[..=arrival.number].iter().rev();
         let turns = earlier.take_while(|turn| turn.conversation == arrival.request.conversation);
-        let mut ends: Vec<_> = turns
-            .map(|turn| turn.as_sent().1.len() * block_bytes)
-            .collect();
+        let (_, blocks) = arrival.request.as_sent();
+        let kept_blocks = |turn: &Request| {
+            let pairs = turn.as_sent().1.iter().zip(blocks);
+            pairs.take_while(|(earlier, own)| earlier == own).count()
+        };
+
+        let mut ends: Vec<_> = turns.map(|turn| kept_blocks(turn) * block_bytes).collect();
         ends.reverse();
         ends
     }

@@ -4,6 +4,8 @@
 //! draws the numbers, the engines and the load from a seed.
 
 mod blind;
+#[cfg(test)]
+mod hybrid_tests;
 mod situations;
 mod usual;
 
@@ -118,18 +120,8 @@ impl TrafficFamily {
         let model = *self.models.choose(&mut random).expect("it has models");
         let engines = *self.engines.choose(&mut random).expect("there are sizes");
 
+        let shape = self.draw_shape(&mut random);
         let mut draw = |(least, most): Range| drawn::between(least, most, &mut random);
-        let shape = TrafficShape {
-            prefixes: draw(self.prefixes),
-            prefix_tokens: draw(self.prefix_tokens),
-            opening_tokens: draw(self.opening_tokens),
-            spread: draw(self.spread),
-            turns: draw(self.turns),
-            added_tokens: draw(self.added_tokens),
-            reply_tokens: draw(self.reply_tokens),
-            pause_seconds: draw(self.pause_seconds),
-            details: self.details,
-        };
         let (busy, filled) = (draw(self.busy), draw(self.filled));
 
         let (requests_min, requests_max) = self.requests;
@@ -166,6 +158,21 @@ impl TrafficFamily {
             },
             trace,
             conditions: self.conditions,
+        }
+    }
+
+    fn draw_shape(&self, random: &mut SmallRng) -> TrafficShape {
+        let mut draw = |(least, most): Range| drawn::between(least, most, random);
+        TrafficShape {
+            prefixes: draw(self.prefixes),
+            prefix_tokens: draw(self.prefix_tokens),
+            opening_tokens: draw(self.opening_tokens),
+            spread: draw(self.spread),
+            turns: draw(self.turns),
+            added_tokens: draw(self.added_tokens),
+            reply_tokens: draw(self.reply_tokens),
+            pause_seconds: draw(self.pause_seconds),
+            details: self.details,
         }
     }
 }

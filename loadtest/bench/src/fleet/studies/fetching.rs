@@ -194,7 +194,7 @@ fn measure(
         let sent = replay.records();
         let tokens = sent.iter().map(|it| f64::from(it.0.prompt_tokens));
         let fetched = replay.transfers.fetched_tokens / tokens.sum::<f64>();
-        let measured = measured(&sent);
+        let measured = measured(&sent, figures::WARM_UP);
         let kept = measured.iter().filter(|(request, record)| {
             let gaps = f64::from(request.reply_tokens - 1);
             record.begins_within(LIMITS.0)

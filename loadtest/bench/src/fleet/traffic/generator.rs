@@ -25,7 +25,7 @@ pub(crate) struct TrafficShape {
     pub(crate) prefix_tokens: f64,
     /// What a conversation's first prompt has after the prefix.
     pub(crate) opening_tokens: f64,
-    /// The spread of openings and additions, as the deviation of their logarithm.
+    /// The spread of openings, additions and passing tokens, as the deviation of their logarithm.
     pub(crate) spread: f64,
     /// The mean number of a conversation's requests.
     pub(crate) turns: f64,
@@ -42,6 +42,12 @@ pub(crate) struct TrafficShapeOptions {
     /// These two are deviations of the logarithm.
     pub(crate) reply_spread: f64,
     pub(crate) pause_spread: f64,
+    /// Seconds that are added to each pause.
+    pub(crate) pause_min: f64,
+    /// The median length of what ends each prompt and is left out of the next, such as retrieved passages.
+    pub(crate) passing_tokens: Option<f64>,
+    /// Without it, each prompt has only the prefix, the opening and its own passing tokens.
+    pub(crate) has_history: bool,
     /// The share of the conversations that take one further prefix instead of their own.
     pub(crate) common_share: f64,
     /// Each prefix belongs to one of so many LoRA adapters, at most 64; 0: there are none.
@@ -57,6 +63,9 @@ impl TrafficShapeOptions {
     pub(crate) const USUAL: Self = Self {
         reply_spread: 0.8,
         pause_spread: 0.8,
+        pause_min: 0.0,
+        passing_tokens: None,
+        has_history: true,
         common_share: 0.0,
         adapters: 0,
         task_turns: None,
@@ -70,6 +79,7 @@ struct Conversation {
     prefix: u64,
     prefix_blocks: u64,
     block_tokens: u32,
+    /// Without the passing tokens.
     prompt: f64,
     /// The prompt up to the user's last message, and the reasoning after it.
     task_start: f64,
@@ -101,19 +111,28 @@ impl TrafficShape {
             loop {
                 let reply = log_normal(self.reply_tokens, details.reply_spread, random);
                 let reply = reply.min(half / 2.0);
-                if conversation.prompt + reply > f64::from(context_max) {
+                let passing = details
+                    .passing_tokens
+                    .map_or(0.0, |median| log_normal(median, self.spread, random));
+                if conversation.prompt + passing + reply > f64::from(context_max) {
                     break;
                 }
 
+                let pause = log_normal(self.pause_seconds, details.pause_spread, random);
                 let request = Request {
-                    seconds: log_normal(self.pause_seconds, details.pause_spread, random),
-                    prompt_tokens: conversation.prompt as u32,
+                    seconds: details.pause_min + pause,
+                    prompt_tokens: (conversation.prompt + passing) as u32,
                     reply_tokens: reply as u32,
                     conversation: number,
                     adapter: (conversation.prefix as u8).checked_rem(details.adapters),
                     ..Request::default()
                 };
-                builder.add(request, (0..).map(|block| conversation.tokens_at(block)));
+                let lasting_blocks =
+                    0..conversation.prompt as u64 / u64::from(conversation.block_tokens);
+                builder.add(
+                    request,
+                    lasting_blocks.map(|block| conversation.tokens_at(block)),
+                );
                 if conversation.dropped > 0.0 {
                     let tokens = (conversation.prompt + conversation.dropped) as u32;
                     builder.set_text(tokens, (0..).map(|block| conversation.text_at(block)));
@@ -122,6 +141,9 @@ impl TrafficShape {
 
                 if random.random_bool(1.0 / self.turns) {
                     break;
+                }
+                if !details.has_history {
+                    continue;
                 }
                 conversation.prompt += reply + log_normal(self.added_tokens, self.spread, random);
 
