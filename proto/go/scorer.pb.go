@@ -651,7 +651,8 @@ type ScoreRequest struct {
 	// `east/10.0.0.1:8000#1`. Ports are compared only if both sides have one.
 	Candidates []string `protobuf:"bytes,11,rep,name=candidates,proto3" json:"candidates,omitempty"`
 	// Keeps the response small in a large fleet. Lists only this many endpoints with the longest
-	// matches, each with all its ranks, and in addition the `candidates`. At most 16384. 0: off.
+	// matches, each with all its ranks, and in addition the `candidates`. The best hit is always among
+	// them. At most 16384. 0: off.
 	BestHolders uint32 `protobuf:"varint,23,opt,name=best_holders,json=bestHolders,proto3" json:"best_holders,omitempty"`
 	// Echoed in the response. Required on a stream, at most 128 bytes.
 	RequestId string `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1007,7 +1008,8 @@ type ScoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tokens of the whole prompt. 0 if unknown, as with `keys` that do not give it.
 	PromptTokens uint32 `protobuf:"varint,4,opt,name=prompt_tokens,json=promptTokens,proto3" json:"prompt_tokens,omitempty"`
-	// Best score first; ties are ordered by endpoint and rank.
+	// Best score first. Ties are ordered by the longer match, and then by endpoint and rank. An
+	// endpoint may be listed for its `matched_tokens` alone, without reusable ones.
 	Endpoints []*EndpointScore `protobuf:"bytes,6,rep,name=endpoints,proto3" json:"endpoints,omitempty"`
 	// Whether the scorer's copy of the index is current. With several stores: STALE unless all are
 	// LIVE.
@@ -1049,8 +1051,7 @@ type ScoreResponse struct {
 	// kind, in version, or in the names under which they serve the model. Each group of engines is
 	// then scored by its own tokens. `prompt_tokens` and `token_ids` are those of the first group.
 	Renderings []*PromptRendering `protobuf:"bytes,23,rep,name=renderings,proto3" json:"renderings,omitempty"`
-	// With `best_holders`: the matched blocks of the best endpoint that was left out; 0 if there is
-	// none.
+	// With `best_holders`: the `matched_blocks` of the best hit that was left out; 0 if there is none.
 	UnlistedBlocks *uint32 `protobuf:"varint,21,opt,name=unlisted_blocks,json=unlistedBlocks,proto3,oneof" json:"unlisted_blocks,omitempty"`
 	// With `held_prefix_only`: `prompt_tokens` is estimated from the length of the text.
 	PromptTokensEstimated bool `protobuf:"varint,18,opt,name=prompt_tokens_estimated,json=promptTokensEstimated,proto3" json:"prompt_tokens_estimated,omitempty"`
@@ -1316,10 +1317,15 @@ type EndpointScore struct {
 	// The reusable tokens, each counted in the fastest cache tier that has it. The sum is
 	// `reusable_tokens`.
 	ByMedium *MediumTokens `protobuf:"bytes,7,opt,name=by_medium,json=byMedium,proto3" json:"by_medium,omitempty"`
-	// The cached blocks from the prompt's start to the first gap, in any cache tier, and their
-	// tokens. The engine may be unable to reuse them all, so schedule by `reusable_tokens`.
-	MatchedBlocks uint32 `protobuf:"varint,4,opt,name=matched_blocks,json=matchedBlocks,proto3" json:"matched_blocks,omitempty"`
+	// The cached tokens from the prompt's start to the first gap, in any cache tier. The engine may be
+	// unable to reuse them all.
+	//
+	// A hybrid model also needs a Mamba state or a sliding window for a hit, and vLLM keeps one inside
+	// a prompt only after a second prompt has branched off there. So where this exceeds
+	// `reusable_tokens`, count nine tenths of the difference: this request makes the later ones hit.
 	MatchedTokens uint32 `protobuf:"varint,5,opt,name=matched_tokens,json=matchedTokens,proto3" json:"matched_tokens,omitempty"`
+	// The same in blocks, except that it ends at the hit for a hybrid model.
+	MatchedBlocks uint32 `protobuf:"varint,4,opt,name=matched_blocks,json=matchedBlocks,proto3" json:"matched_blocks,omitempty"`
 	// The part of `reusable_tokens` that is known only from a speculative route, which the engine's
 	// KV events have not confirmed yet.
 	SpeculativeTokens uint32 `protobuf:"varint,14,opt,name=speculative_tokens,json=speculativeTokens,proto3" json:"speculative_tokens,omitempty"`
@@ -1442,16 +1448,16 @@ func (x *EndpointScore) GetByMedium() *MediumTokens {
 	return nil
 }
 
-func (x *EndpointScore) GetMatchedBlocks() uint32 {
+func (x *EndpointScore) GetMatchedTokens() uint32 {
 	if x != nil {
-		return x.MatchedBlocks
+		return x.MatchedTokens
 	}
 	return 0
 }
 
-func (x *EndpointScore) GetMatchedTokens() uint32 {
+func (x *EndpointScore) GetMatchedBlocks() uint32 {
 	if x != nil {
-		return x.MatchedTokens
+		return x.MatchedBlocks
 	}
 	return 0
 }
@@ -2682,11 +2688,11 @@ var file_kvatlas_v1_scorer_proto_rawDesc = string([]byte{
 	0x32, 0x18, 0x2e, 0x6b, 0x76, 0x61, 0x74, 0x6c, 0x61, 0x73, 0x2e, 0x76, 0x31, 0x2e, 0x4d, 0x65,
 	0x64, 0x69, 0x75, 0x6d, 0x54, 0x6f, 0x6b, 0x65, 0x6e, 0x73, 0x52, 0x08, 0x62, 0x79, 0x4d, 0x65,
 	0x64, 0x69, 0x75, 0x6d, 0x12, 0x25, 0x0a, 0x0e, 0x6d, 0x61, 0x74, 0x63, 0x68, 0x65, 0x64, 0x5f,
-	0x62, 0x6c, 0x6f, 0x63, 0x6b, 0x73, 0x18, 0x04, 0x20, 0x01, 0x28, 0x0d, 0x52, 0x0d, 0x6d, 0x61,
-	0x74, 0x63, 0x68, 0x65, 0x64, 0x42, 0x6c, 0x6f, 0x63, 0x6b, 0x73, 0x12, 0x25, 0x0a, 0x0e, 0x6d,
-	0x61, 0x74, 0x63, 0x68, 0x65, 0x64, 0x5f, 0x74, 0x6f, 0x6b, 0x65, 0x6e, 0x73, 0x18, 0x05, 0x20,
-	0x01, 0x28, 0x0d, 0x52, 0x0d, 0x6d, 0x61, 0x74, 0x63, 0x68, 0x65, 0x64, 0x54, 0x6f, 0x6b, 0x65,
-	0x6e, 0x73, 0x12, 0x2d, 0x0a, 0x12, 0x73, 0x70, 0x65, 0x63, 0x75, 0x6c, 0x61, 0x74, 0x69, 0x76,
+	0x74, 0x6f, 0x6b, 0x65, 0x6e, 0x73, 0x18, 0x05, 0x20, 0x01, 0x28, 0x0d, 0x52, 0x0d, 0x6d, 0x61,
+	0x74, 0x63, 0x68, 0x65, 0x64, 0x54, 0x6f, 0x6b, 0x65, 0x6e, 0x73, 0x12, 0x25, 0x0a, 0x0e, 0x6d,
+	0x61, 0x74, 0x63, 0x68, 0x65, 0x64, 0x5f, 0x62, 0x6c, 0x6f, 0x63, 0x6b, 0x73, 0x18, 0x04, 0x20,
+	0x01, 0x28, 0x0d, 0x52, 0x0d, 0x6d, 0x61, 0x74, 0x63, 0x68, 0x65, 0x64, 0x42, 0x6c, 0x6f, 0x63,
+	0x6b, 0x73, 0x12, 0x2d, 0x0a, 0x12, 0x73, 0x70, 0x65, 0x63, 0x75, 0x6c, 0x61, 0x74, 0x69, 0x76,
 	0x65, 0x5f, 0x74, 0x6f, 0x6b, 0x65, 0x6e, 0x73, 0x18, 0x0e, 0x20, 0x01, 0x28, 0x0d, 0x52, 0x11,
 	0x73, 0x70, 0x65, 0x63, 0x75, 0x6c, 0x61, 0x74, 0x69, 0x76, 0x65, 0x54, 0x6f, 0x6b, 0x65, 0x6e,
 	0x73, 0x12, 0x27, 0x0a, 0x0f, 0x73, 0x65, 0x72, 0x76, 0x61, 0x62, 0x6c, 0x65, 0x5f, 0x74, 0x6f,

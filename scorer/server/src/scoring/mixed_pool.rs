@@ -375,6 +375,10 @@ fn combine(
 fn longer_trace(one: PrefixTrace, other: PrefixTrace) -> PrefixTrace {
     let held = |trace: &PrefixTrace| (trace.held_tokens, trace.last_held_key);
     let (held_tokens, last_held_key) = held(&one).max(held(&other));
+    let attention_tokens = [one.attention_tokens, other.attention_tokens]
+        .into_iter()
+        .filter(|tokens| *tokens > held_tokens)
+        .fold(0, u32::max);
     let obstacle = one.obstacle.max(other.obstacle);
     let block_size = one.block_size.max(other.block_size);
 
@@ -382,6 +386,7 @@ fn longer_trace(one: PrefixTrace, other: PrefixTrace) -> PrefixTrace {
     PrefixTrace {
         held_tokens,
         last_held_key,
+        attention_tokens,
         obstacle,
         block_size,
         ..std::cmp::max_by_key(one, other, known)
