@@ -280,7 +280,7 @@ impl<'a> CandidateComparer<'a> {
         if is_first_turn {
             for (target, candidate) in targets.iter().zip(&mut candidates) {
                 let announced_tokens = self.cached.announced_tokens(target.placement());
-                candidate.has_shared_prefix = announced_tokens > candidate.reusable_tokens / 2;
+                candidate.has_shared_prefix = announced_tokens > candidate.matched_tokens() / 2;
             }
         }
         self.set_sharing(targets, &mut candidates, records);
