@@ -1,5 +1,10 @@
 //! How many engines a request has reached. Gateways tell each other and the client, so that their retries do
 //! not multiply.
+//!
+//! A client is told not to retry when all attempts are used, and an engine has closed the
+//! connection, stalled, or responded with a 5xx other than 503. So an SDK still retries if a
+//! sidecar reports a crash as 503. It also retries if an unstreamed response breaks after its
+//! headers. It never retries after an error event in a stream.
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};

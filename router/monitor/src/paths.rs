@@ -8,6 +8,9 @@
 //! | `expected_transfer` | whether a transfer has brought any tokens |
 //! | `connector_probes` | whether vLLM's connector survives a request for prefill |
 //! | `findings` | the verdicts in words |
+//!
+//! The endpoint picker and the Pick API also avoid P2P fetches that deliver nothing. The endpoint
+//! picker avoids the failing models of a peer cluster too.
 
 mod connector_probes;
 mod evidence;

@@ -10,6 +10,10 @@
 //!
 //! A death also fails the engine's other requests, whose retries may follow the fatal one from engine to
 //! engine. So a gateway makes only one last attempt at a time for each engine, and for each body.
+//!
+//! More engines can die if a client changes the body between retries, sends copies at the same
+//! time, or leaves before a hung engine is found stalled. The same holds if an engine is slow to
+//! fail its health check. Peer clusters and chained gateways count their own engines.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Brings a path into the one form that is both checked and sent, and classifies it: answered by the
 //! gateway, by an engine, or administration.
+//!
+//! llama-server's `/v1/stream`, `/v1/streams/lookup` and `/v1/chat/completions/control` count as
+//! administration, because they can reach any client's response.
 
 use std::iter;
 

@@ -15,6 +15,8 @@
 //! | silence for as long as the settings allow | | the request ends, because the engine may still compute |
 //!
 //! A request reaches at most [`REACHED_MAX`] engines in all clusters, where a pair counts as one.
+//!
+//! A peer cluster or a chained gateway whose response is lost counts as one engine too.
 
 mod report;
 

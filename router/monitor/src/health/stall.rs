@@ -3,6 +3,8 @@
 //! An engine shows no work during a long prompt either. So its requests are *overdue* only by the time that
 //! their prompts and multimodal items do not explain. As that time grows, the engine is first marked as
 //! degraded and asked whether it can generate. Then it is stalled.
+//!
+//! The prompts of all pickers count.
 
 use std::time::Duration;
 
