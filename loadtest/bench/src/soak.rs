@@ -2,6 +2,15 @@
 //!
 //! It measures every process's memory and disk use over time, the age of answers, and concurrent
 //! `Score` calls of chats. Meanwhile a scorer starts late or is cut off from the store.
+//!
+//! The command fills the caches, and then has the engines replace their blocks with large and small
+//! messages. It fails if a call fails, if a scorer that was cut off needs a snapshot, or if a
+//! scorer disagrees with the engines. By default it runs three nodes and two scorers for an hour,
+//! and also fails if memory or disk use keeps growing.
+//!
+//! To measure a node's disk writes, point `TMPDIR` at an ext4 volume of its own. Count the bytes in
+//! `/sys/block/DEVICE/stat` from the second snapshot to the third, because the database still grows
+//! before. `/proc/PID/io`, which `loadtest-bench store` prints, overstates them.
 
 mod ages;
 mod chats;

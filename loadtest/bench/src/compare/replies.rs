@@ -1,4 +1,8 @@
 //! The CPU time of whole streamed replies in the gateway, and in other routers.
+//!
+//! Each request has a new prompt of 2,000 tokens, and goes to one of 16 engines. A chunk's time
+//! includes its share of routing the request. A stream gets its next chunk when its client has the
+//! previous one, so no router can pass several together.
 
 mod engine;
 mod streams;

@@ -1,6 +1,8 @@
 //! The workload `scorer-event`: a scorer follows a store whose engines have full caches.
 //!
 //! This program plays the store, so that an index of any size costs only the scorers' memory.
+//!
+//! Each request stores 700 blocks and evicts as many, in 60 messages.
 
 mod deltas;
 mod store;

@@ -1,4 +1,7 @@
 //! Requests per CPU second of the gateway, with and without KV events, and of the SGLang gateway (smg).
+//!
+//! Each router has four engines and 16 connections. KV events cost most for long new prompts. A
+//! prompt of 32,000 tokens makes an engine store 2,000 blocks and evict as many.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,28 @@
 //! Measures how many calls an overloaded scorer answers within their deadline, as the offered load
 //! rises.
 //!
-//! `docs/benchmarks/performance.md` describes the method.
+//! `docs/benchmarks/performance.md#score-under-overload` has the figures.
+//!
+//! - **The server** has a CPU limit of 0.2 cores with a period of 10 ms, so that one thread can
+//!   overload it. That needs cgroups (`loadtest/README.md#shortages`), unlike `--one-core`.
+//!   Dynamo's indexer gets the same limit and events, and is compared on `/query`, always without
+//!   TLS.
+//! - **A call** has 7,200 token IDs, or a chat of 28 kB. A quarter of the chat is a system prompt
+//!   that eight engines hold. The rest is one of eight texts with a new beginning, so it is
+//!   tokenized every time.
+//! - **The callers** are open-loop: calls come at random times (a Poisson process), whatever the
+//!   answers, and are never retried. They share four gRPC connections, or up to 512 HTTP/1.1
+//!   connections. Each tells the scorer its deadline, unless `--no-header` names its transport.
+//! - **The capacity** is the CPU limit divided by the CPU time `s` of an answer. Four callers that
+//!   wait for their answers measure it before each row. Batching under load can raise a row above
+//!   100%.
+//! - **A refusal** costs the CPU time `r`, which 400 such callers measure in a separate run. At `k`
+//!   times the capacity and without batching, about `(s - k * r) / (s - r)` of the capacity is left
+//!   for answers.
+//!
+//! Each row is counted after 2 s of the same load. After an overload, the load falls to half the
+//! capacity, and the command counts the refusals from the third second on. It also prints how far
+//! the generator lagged behind its schedule. Discard a row whose lag approaches its deadline.
 
 mod callers;
 mod load;

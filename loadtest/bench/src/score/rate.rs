@@ -3,6 +3,9 @@
 //!
 //! All indexes get the same events. Their answers are compared with what the engines hold before
 //! anything is timed.
+//!
+//! Two callers repeat the prompts. The 10,000 holders are 1,000 engines with ten ranks, because
+//! Dynamo's indexer needs two threads for each engine. `--engines 10000` measures single ranks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

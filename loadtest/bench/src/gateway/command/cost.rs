@@ -2,6 +2,8 @@
 //!
 //! Engines answer at once, so that only the way to them is measured. Nine tenths of a prompt are
 //! one of seven system messages. The last tenth is new each time, like a conversation's next turn.
+//!
+//! The setups run side by side, and their background work is counted throughout.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,6 +5,8 @@
 //!
 //! Under traffic that only looks like an outage, such as one client's bad requests, all engines must
 //! stay up.
+//!
+//! One of three engines fails while six clients send requests. The clients time out after 8 s.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,5 +1,7 @@
 //! One tenant sends three times the engines' capacity. No request may be refused. With a limit on
 //! that tenant, another tenant's answers must take less than a tenth longer than usual.
+//!
+//! The flood is 192 requests to two engines that each run 32 sequences at a time.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
