@@ -16,6 +16,13 @@
 //! | `ending` | when a drain ends because its engine has left |
 //! | `memory` | a picker corrects the drains of a store that was restored or emptied |
 //! | `without_picker` | the answers to `pool drain` and `pool add` of a process without a picker. A picker's are in `pool/drain.rs` |
+//!
+//! Pickers that use neither manifests nor Kubernetes count as one pool. A starting picker that gets
+//! no list of drains within 2 s logs a warning, and uses all engines until the list arrives.
+//!
+//! `pool drain --wait` waits 5 s for a picker that was killed, and 5 min for one that is frozen or
+//! unreachable. A restarted scorer knows only the pickers that have connected to it since the
+//! restart.
 
 mod cluster;
 mod ending;

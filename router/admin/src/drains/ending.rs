@@ -4,6 +4,9 @@
 //! ends the drain in the store, but only if no other picker holds it. So one picker with a stale or
 //! empty view cannot end a drain. Once all pickers have seen the engine leave, an engine at the same
 //! address counts as a new one.
+//!
+//! The drain of one address of a host name ends when DNS drops the address, as DNS does for an
+//! unready pod.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
