@@ -5,6 +5,8 @@
 //! known store, as after a restore, or an unrelated store that a stale DNS record leads to. A
 //! successor has a member at an address that the client knows. Any other store is followed only once
 //! stale DNS records must have expired.
+//!
+//! That takes a minute, and the known store must not answer meanwhile.
 
 use std::time::Duration;
 

@@ -5,6 +5,8 @@
 //! openraft takes its timeouts from its runtime, so this runtime extends them, and is otherwise
 //! Tokio. Heartbeats and the voters' lease use no such timeout, and openraft still dates an
 //! acknowledgement by when its call began.
+//!
+//! If all disks are slow, an election takes about seven fsyncs longer.
 
 use std::time::Duration;
 

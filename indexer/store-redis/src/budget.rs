@@ -6,6 +6,8 @@
 //!
 //! The last part fits the largest checkpoint of a full index. Between checkpoints it holds the entries
 //! that the active checkpoint covers, which only slow readers need. The stream gets what is left.
+//!
+//! The stream takes at most a quarter of `maxmemory`.
 
 use indexer_store::MemoryCapacity;
 

@@ -6,6 +6,9 @@
 //! | [`steady_ms`] | the items of a watch | ignores it, because a reader takes any lag for delay |
 //! | [`clock`] | leases, routes and drains | slews, so that it comes to agree with the next leader's |
 //! | [`system_clock`] | the first revision of a history | steps |
+//!
+//! If Redis's clock is stepped, or a new leader or master has another time, recorded routes expire
+//! early or late, and engines can be `suspect` for about a second.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};

@@ -2,6 +2,10 @@
 //!
 //! Every commit waits for the leader's disk, but only for the faster half of the followers' disks.
 //! So a transfer helps if a majority without this node is much faster.
+//!
+//! The transfer needs a majority that is four times as fast. If the leader's disk hangs, the others
+//! elect a leader within 4 s. A minority of slow or hanging followers does not slow writes, and
+//! scorers leave a node that is 5 s behind.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
