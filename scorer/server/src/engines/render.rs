@@ -1,4 +1,8 @@
 //! The request that makes an engine tokenise a prompt, and the engine's response.
+//!
+//! `/tokenize` is not used for Anthropic Messages requests that disable thinking or have system
+//! messages between turns. For DeepSeek V4, it gives wrong tokens of a Responses request that sets
+//! `enable_thinking` to `null`.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};

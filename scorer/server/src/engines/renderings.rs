@@ -3,6 +3,8 @@
 //! The kinds and versions of engines make different tokens of some requests, and so do their chat
 //! templates. A *rendering* is one set of rules and one template, with the engines that have both. A
 //! pool has several during a rollout, or if it mixes vLLM and SGLang.
+//!
+//! For example, vLLM joins the text parts of a message with a newline, and SGLang with a space.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
