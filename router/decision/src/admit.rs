@@ -10,6 +10,10 @@
 //! | `flow_lengths.rs` | how many requests of all pickers are ahead of one |
 //! | `cache_room.rs` | admission by cache |
 //! | `topic.rs`, `other_queues.rs` | the queues of other pickers |
+//!
+//! Lower priorities leave a tenth of an engine's batch, and at least one place, to a higher
+//! priority. That reserve lasts for a minute. It starts when the engine receives such a request, or
+//! cannot meet such a request's TTFT objective.
 
 mod cache_room;
 mod dispatch;

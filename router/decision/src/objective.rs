@@ -2,6 +2,9 @@
 //!
 //! `admit` checks the wait in the picker's queue, and `choose` the wait at an engine. The time to compute the
 //! request's own prompt is no reason to refuse it.
+//!
+//! The predicted wait covers earlier prompts, room in the batch and the KV cache, prefill engines,
+//! and the requests that are ahead in the queues of all pickers.
 
 use std::time::Duration;
 
