@@ -1,4 +1,7 @@
 //! The data that goes with a request to a peer cluster, such as its tenant, priority and TTFT objective.
+//!
+//! The peer is told how much time remains of the objective, and refuses the request if it predicts
+//! a longer wait.
 
 use std::sync::Arc;
 
