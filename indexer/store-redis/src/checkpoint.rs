@@ -11,6 +11,9 @@
 //! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
 //! the index and writes them too when the stream stays beyond halfway between the size at which a checkpoint
 //! is due and the size at which appends are refused.
+//!
+//! So Redis keeps the changes of at least the time between two checkpoints, for a scorer that was
+//! cut off.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
