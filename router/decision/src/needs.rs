@@ -2,6 +2,10 @@
 //!
 //! Its inputs are the engines' metrics, the requests of all pickers and the queues of all pickers, so every
 //! picker computes about the same. `router/cost` has the formula.
+//!
+//! An engine's own metrics react too late for chats and agents. Its KV cache usage leaves out
+//! conversations that pause between turns, so the usage can look low just before conversations
+//! begin to evict each other. Its queue stays empty until the evictions have begun.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
