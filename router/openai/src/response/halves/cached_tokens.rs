@@ -1,4 +1,7 @@
 //! The members of `usage` that say how much of the prompt was cached.
+//!
+//! The client gets the prefill engine's number. It can include the decode engine's own hits if the
+//! connector uses shared KV storage, or if SGLang's decode engine responds first.
 
 use super::raw_json::RawObject;
 
