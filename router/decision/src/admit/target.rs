@@ -1,4 +1,8 @@
 //! Chooses among the targets of a traffic split, by which of them have an engine.
+//!
+//! A busy target keeps its conversations. If a target's last engine fails before the response
+//! begins, the gateway retries with the next target. The first try still counts as an error of the
+//! first target.
 
 use router_discovery::TargetModel;
 
