@@ -1,4 +1,7 @@
 //! Combines all resources into one pool's rules and endpoints.
+//!
+//! If two API groups have an object of the same name, the InferencePool of
+//! `inference.networking.k8s.io` and the InferenceObjective of `llm-d.ai` apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
