@@ -1,9 +1,7 @@
 //! One attempt without a KV transfer: sends the request, and waits for as long as that is worthwhile.
 //!
-//! A stream's head usually passes at once. It is held back, with `response.created`, for SGLang,
-//! for peer clusters, and for engines that have just failed or refused a request. A peer cluster
-//! does not retry after it has sent the head, and leaves that to the cluster where the request
-//! entered.
+//! A peer cluster does not retry after it has sent a stream's head, and leaves that to the cluster
+//! where the request entered.
 
 use std::mem::take;
 use std::pin::{Pin, pin};

@@ -5,9 +5,6 @@
 //!
 //! A silent stream stays open if a new engine answers at the same address before the stream counts
 //! as lost.
-//!
-//! Another gateway that has closed its port may be finishing its responses at shutdown. If it
-//! freezes or loses its host meanwhile, only `gateway.silence_timeout` ends its requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
