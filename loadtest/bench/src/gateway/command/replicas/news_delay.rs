@@ -1,5 +1,10 @@
 //! Measures how long gateway replicas take to learn of each other's requests. A listen-only picker
 //! records when the first update about each request arrives.
+//!
+//! With `loadtest-bench gateway replicas --gateways 2,17 --load 45 --news-delay`, an update arrives
+//! a median of 1.7 ms after the client has sent its request among two gateways, and 2.6 ms among
+//! 17. Each gateway reads the updates of all others, so their cost grows with the number of
+//! gateways.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
