@@ -4,9 +4,8 @@
 //! A store with another id may answer at a configured address. It is either the successor of the
 //! known store, as after a restore, or an unrelated store that a stale DNS record leads to. A
 //! successor has a member at an address that the client knows. Any other store is followed only once
-//! stale DNS records must have expired.
-//!
-//! That takes a minute, and the known store must not answer meanwhile.
+//! stale DNS records must have expired, which is after a minute in which the known store has not
+//! answered.
 
 use std::time::Duration;
 

@@ -12,8 +12,7 @@
 //! the index and writes them too when the stream stays beyond halfway between the size at which a checkpoint
 //! is due and the size at which appends are refused.
 //!
-//! So Redis keeps the changes of at least the time between two checkpoints, for a scorer that was
-//! cut off.
+//! A scorer that was cut off finds the changes of at least the time between two checkpoints.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

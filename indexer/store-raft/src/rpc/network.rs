@@ -5,7 +5,7 @@
 //! interval, down to 64 KiB. The receiver's processing time does not count, because a slow disk
 //! needs large messages.
 //!
-//! So a follower takes at most 4 MiB of log for each fsync, which are about 240,000 block events.
+//! A follower takes at most 4 MiB of log for each fsync, which are about 240,000 block events.
 //! If all disks are slow, the store takes half of that.
 
 use std::sync::Arc;

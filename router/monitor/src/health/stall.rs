@@ -4,7 +4,7 @@
 //! their prompts and multimodal items do not explain. As that time grows, the engine is first marked as
 //! degraded and asked whether it can generate. Then it is stalled.
 //!
-//! The prompts of all pickers count.
+//! The prompts of all pickers count towards that explanation.
 
 use std::time::Duration;
 

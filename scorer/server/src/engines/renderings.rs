@@ -4,7 +4,8 @@
 //! templates. A *rendering* is one set of rules and one template, with the engines that have both. A
 //! pool has several during a rollout, or if it mixes vLLM and SGLang.
 //!
-//! For example, vLLM joins the text parts of a message with a newline, and SGLang with a space.
+//! One such difference is that vLLM joins a message's text parts with a newline, and SGLang with a
+//! space.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
