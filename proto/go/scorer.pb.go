@@ -130,7 +130,8 @@ const (
 	TrustReason_TRUST_REASON_OTHER_TOKENS TrustReason = 6
 	// The scorer does not know what one of the engine's KV-cache groups needs for a hit.
 	TrustReason_TRUST_REASON_UNKNOWN_GROUP TrustReason = 7
-	// The engine has not announced a KV-cache group that other engines of its model have.
+	// Events were missed, and the engine has not announced a KV-cache group that other engines of its
+	// model have.
 	TrustReason_TRUST_REASON_MISSING_GROUP TrustReason = 8
 	// Blocks from before KVAtlas joined the engine are missing, and are not learned, because
 	// the setting store.keep_format holds the store at an old version.
@@ -1321,8 +1322,9 @@ type EndpointScore struct {
 	// unable to reuse them all.
 	//
 	// A hybrid model also needs a Mamba state or a sliding window for a hit, and vLLM keeps one inside
-	// a prompt only after a second prompt has branched off there. So where this exceeds
-	// `reusable_tokens`, count nine tenths of the difference: this request makes the later ones hit.
+	// a prompt only after a second prompt has branched off there. This then has more whole
+	// blocks than `matched_blocks`. Count nine tenths of the tokens after `reusable_tokens`, because
+	// this request makes the later ones hit.
 	MatchedTokens uint32 `protobuf:"varint,5,opt,name=matched_tokens,json=matchedTokens,proto3" json:"matched_tokens,omitempty"`
 	// The same in blocks, except that it ends at the hit for a hybrid model.
 	MatchedBlocks uint32 `protobuf:"varint,4,opt,name=matched_blocks,json=matchedBlocks,proto3" json:"matched_blocks,omitempty"`

@@ -291,8 +291,8 @@ pub(crate) struct RequestCostModel<'a> {
     pub(crate) candidates: &'a [Candidate],
     /// If the prompt's length is unknown, the longest match at any endpoint.
     prompt_tokens: f64,
-    /// By candidate: tokens of the prompt that count as uncached in the choice. For a hybrid model they are
-    /// [fewer](attention) than the engine computes.
+    /// By candidate: tokens of the prompt that must be computed or fetched there, less the
+    /// [worth of a hybrid model's attention blocks](attention).
     missing: Vec<f64>,
     /// Some candidate fetches. Slower tiers then cost a share of a transfer instead of a share of
     /// computing, or a fetch would seem cheaper than the same blocks in the engine's own host memory.
@@ -372,7 +372,7 @@ impl<'a> RequestCostModel<'a> {
             .collect()
     }
 
-    /// The tokens that count as uncached in the choice.
+    /// The tokens that a candidate lacks, as the choice counts them.
     pub(crate) fn missing(&self, index: usize) -> f64 {
         self.missing[index]
     }

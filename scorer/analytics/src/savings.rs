@@ -415,11 +415,7 @@ fn remedy(reason: CacheMissReason, sums: &SavingsSums) -> String {
 fn block_size_in_words(sums: &SavingsSums) -> String {
     let blocks = sums[SavingsCounterKind::PartialBlocks].max(1);
     let sizes = sums[SavingsCounterKind::PartialBlockSizes];
-    if sizes.is_multiple_of(blocks) {
-        format!("The block size is {} tokens.", sizes / blocks)
-    } else {
-        format!("The mean block size is {} tokens.", sizes / blocks)
-    }
+    format!("The mean block size is {} tokens.", sizes / blocks)
 }
 
 /// The advice follows what the report says of larger caches.

@@ -102,7 +102,7 @@ impl KnownPublisher {
         }
     }
 
-    fn holders(&self) -> impl Iterator<Item = Holder> {
+    pub fn holders(&self) -> impl Iterator<Item = Holder> {
         [self.holder, self.speculative, self.estimated]
             .into_iter()
             .flatten()
@@ -270,10 +270,16 @@ impl PublisherDirectory {
         known.flat_map(|known| known.layouts.keys())
     }
 
-    /// Whether a publisher of the model has announced no group with markers.
-    pub fn has_publisher_without_layout(&self, model: &str) -> bool {
-        let known = self.models.get(model);
-        known.is_some_and(|known| known.serving > known.layouts.values().sum())
+    /// The publishers of the model that have announced no group with markers. Costs nothing if there is none.
+    pub fn publishers_without_layout(&self, model: &str) -> impl Iterator<Item = &KnownPublisher> {
+        let count = self.models.get(model).map_or(0, |known| {
+            known.serving.saturating_sub(known.layouts.values().sum())
+        });
+
+        let publishers = self.publishers.iter().map(|(_, known)| known);
+        publishers
+            .filter(move |known| known.groups.layout.is_none() && known.model() == model)
+            .take(count)
     }
 
     #[inline]

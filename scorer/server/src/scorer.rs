@@ -194,16 +194,22 @@ impl Scorer {
 
     fn count_answer(&self, rpc: Rpc, outcome: &UnencodedScoreResponse, elapsed: Duration) {
         let answer = &outcome.answer;
-        let own = outcome
-            .scored_endpoints
-            .iter()
-            .map(ScoredEndpoint::reusable_tokens)
-            .max();
-        let own = own.unwrap_or(0);
-        self.scoring.peers().count_best_match(&answer.peers, own);
+        let most = |tokens: fn(&ScoredEndpoint) -> u32| {
+            outcome
+                .scored_endpoints
+                .iter()
+                .map(tokens)
+                .fold(0, u32::max)
+        };
+        let to_beat = most(ScoredEndpoint::tokens_comparable_to_peers);
+        self.scoring
+            .peers()
+            .count_best_match(&answer.peers, to_beat);
 
         let of_peers = answer.peers.iter().map(|peer| peer.reusable_tokens);
-        let best = of_peers.fold(own, u32::max);
+        let best = of_peers
+            .filter(|tokens| *tokens > to_beat)
+            .fold(most(ScoredEndpoint::reusable_tokens), u32::max);
         self.metrics
             .answered(rpc, answer.prompt_tokens, best, elapsed);
     }

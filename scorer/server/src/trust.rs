@@ -92,10 +92,8 @@ impl<'a> EngineTrustEvidence<'a> {
     }
 
     fn is_sglang(&self, known: &KnownPublisher) -> bool {
-        let renderings = self.engines.renderings(self.base);
-        let described = renderings.rules_at(known.name.endpoint.address());
-        let configured = || self.engines.models.library().engine(self.base);
-        matches!(described.unwrap_or_else(configured), Engine::Sglang(_))
+        let address = known.name.endpoint.address();
+        matches!(self.engines.rules_at(self.base, address), Engine::Sglang(_))
     }
 
     pub(crate) fn in_store(

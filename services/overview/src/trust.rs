@@ -58,7 +58,8 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
             "the engine has a KV-cache group whose rule for a hit is unknown"
         }
         TrustReason::MissingGroup => {
-            "the engine has not announced a KV-cache group that other engines of its model have"
+            "KV events were missed, and the engine has not announced a KV-cache group that other \
+             engines of its model have"
         }
         TrustReason::MissedEvents => {
             "KV events were missed, and the store's format cannot recover from that"

@@ -43,10 +43,9 @@ fn tier_weight_of_longest_hit(candidates: &[Candidate], prompt_tokens: f64) -> f
 
 impl RequestCostModel<'_> {
     /// The tokens that a candidate must really compute or fetch. Predictions of time rest on these.
-    pub(crate) fn uncached(&self, index: usize) -> f64 {
+    pub(crate) fn really_missing(&self, index: usize) -> f64 {
         let candidate = &self.candidates[index];
-        // Session affinity gives a share of the prompt, but no tokens.
-        if candidate.matched_tokens() == 0 {
+        if candidate.attention_only_tokens == 0 {
             return self.missing(index);
         }
 
@@ -58,7 +57,8 @@ impl RequestCostModel<'_> {
     /// much under `displace`, so the differences between the totals stay those that decided.
     pub(crate) fn add_recomputation(&self, reported: &mut [(usize, Cost)]) {
         let delay_at = |index: usize| {
-            let seconds = self.seconds(self.uncached(index)) - self.seconds(self.missing(index));
+            let seconds =
+                self.seconds(self.really_missing(index)) - self.seconds(self.missing(index));
             if seconds > 0.0 {
                 self.terms(index, 0.0).delay_of_computing(seconds)
             } else {

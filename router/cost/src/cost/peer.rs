@@ -52,7 +52,7 @@ pub(crate) fn prefer_local(policy: &Policy, model: &RequestCostModel<'_>, costs:
     if candidates.iter().all(Candidate::is_local) {
         return;
     }
-    let ttft = |index: usize, cost: &Cost| cost.wait + model.seconds(model.uncached(index));
+    let ttft = |index: usize, cost: &Cost| cost.wait + model.seconds(model.really_missing(index));
 
     let mut soonest = f64::INFINITY;
     let mut cheapest = f64::INFINITY;

@@ -25,7 +25,7 @@ impl WaitLimit<'_> {
         first: usize,
     ) -> Result<usize, SelectionError> {
         // Leaving a cached prefix behind delays the first token as a queue does.
-        let compute_seconds = |index| model.seconds(model.uncached(index));
+        let compute_seconds = |index| model.seconds(model.really_missing(index));
         let delay = |index: usize| {
             let more_compute = (compute_seconds(index) - compute_seconds(first)).max(0.0);
             self.wait_seconds(model, index, &costs[index]) + more_compute
@@ -58,7 +58,7 @@ impl WaitLimit<'_> {
             let overtaken = self.overtaken.get(index).copied().unwrap_or(0);
             seconds += cost.wait * candidate.share_ahead(overtaken);
         }
-        if model.uncached(index) >= f64::from(self.prefill_tokens_min) {
+        if model.really_missing(index) >= f64::from(self.prefill_tokens_min) {
             seconds += self.prefill_seconds;
         }
         seconds

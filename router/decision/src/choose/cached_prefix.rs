@@ -298,12 +298,22 @@ impl<'a> CachedPrefixEstimator<'a> {
                 share: (score.score * counted_share).max(0.0),
             };
             evidence.speculative_tokens = score.speculative_tokens;
-            evidence.attention_only_tokens = score.attention_only_tokens();
+            evidence.attention_only_tokens = self.attention_only_tokens(score, placement);
             evidence.is_complete = self.is_complete(score, placement);
             evidence.is_suspect = score.has_suspect_blocks();
             evidence.block_size = NonZeroU32::new(score.block_size).filter(|_| prompt.is_exact());
         }
         evidence
+    }
+
+    /// Without the block of the prompt's last token, which no state would make reusable.
+    fn attention_only_tokens(&self, score: &v1::EndpointScore, placement: Placement) -> u32 {
+        let tokens = score.attention_only_tokens();
+        if tokens > 0 && score.matched_tokens >= self.prompt.tokens_at(placement.engine) {
+            tokens.saturating_sub(score.block_size)
+        } else {
+            tokens
+        }
     }
 
     /// Whether a score says all that there is to know.

@@ -307,10 +307,15 @@ impl<'a, 's> Query<'a, 's> {
     }
 }
 
-/// Whether an endpoint that was left out may match more than `tokens`. `unlisted_blocks` does not tell that of
-/// a hybrid model, because it counts only hits.
+/// Whether a hybrid model's engine that was left out may match more than `tokens`. `unlisted_blocks` counts
+/// only hits, so it does not show such an engine.
 fn may_hide_attention_blocks(response: &v1::ScoreResponse, tokens: u32) -> bool {
     let scores = response.endpoints.iter();
+    let has_attention_blocks = |score: &v1::EndpointScore| score.attention_only_tokens() > 0;
+    if !scores.clone().any(has_attention_blocks) {
+        return false;
+    }
+
     let longer = scores.filter(|score| score.matched_tokens > tokens);
     let endpoints: HashSet<_> = longer
         .map(|score| (&score.cluster, &score.address))

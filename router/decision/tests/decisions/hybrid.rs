@@ -27,6 +27,17 @@ fn picker(view: PoolView) -> (Arc<OwnScorer>, Picker) {
     (scorer, Picker::asking(view, scorers, patient()))
 }
 
+/// The engine runs one request, and the others none.
+fn make_busy(picker: &Picker, address: &str) {
+    picker.sampled(&EngineMetricsSample::of(Load::default()));
+    picker
+        .engine(address)
+        .sampled(EngineMetricsSample::of(Load {
+            running: 1,
+            ..Load::default()
+        }));
+}
+
 /// The first choice, and the tokens that it is expected to reuse.
 fn choice(routed: &Routed) -> (String, u32) {
     let reusable_tokens = routed.observer.explanation().reusable_tokens[0];
@@ -40,11 +51,7 @@ async fn holder_of_attention_blocks_is_chosen_over_an_idle_engine_and_predicted_
         hybrid_score(A, 0, 0, 0),
         hybrid_score(B, 0, 0, 60),
     ]));
-    picker.sampled(&EngineMetricsSample::of(Load::default()));
-    picker.engine(B).sampled(EngineMetricsSample::of(Load {
-        running: 1,
-        ..Load::default()
-    }));
+    make_busy(&picker, B);
 
     let routed = picker.route(new_chat()).await.ok().unwrap();
 
@@ -69,6 +76,23 @@ async fn computed_prompt_promises_no_hit_once_events_show_that_it_left_no_state(
     let second = picker.route(question("second")).await.ok().unwrap();
 
     assert_eq!(choice(&second), (A.to_owned(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn attention_block_of_the_last_token_is_worth_nothing() {
+    let (scorer, picker) = picker(view(&[A, B]));
+    let with_large_blocks = |address, matched_tokens| v1::EndpointScore {
+        matched_tokens,
+        block_size: 1_000,
+        ..hybrid_score(address, 0, 0, 0)
+    };
+    scorer.answers(score_response(vec![
+        with_large_blocks(A, 0),
+        with_large_blocks(B, 1_000),
+    ]));
+    make_busy(&picker, B);
+
+    assert_eq!(picker.first(new_chat()).await, A);
 }
 
 #[tokio::test(start_paused = true)]

@@ -284,7 +284,10 @@ fn remedy_for_a_partial_block_names_the_block_size_from_events_or_metrics() {
         let causes = savings_of(reports).causes;
 
         let remedy = &causes[1].remedy;
-        assert!(remedy.starts_with("The block size is 2096 "), "{remedy}");
+        assert!(
+            remedy.starts_with("The mean block size is 2096 "),
+            "{remedy}"
+        );
         assert!(remedy.contains("--prefix-match-unit"), "{remedy}");
     }
 }

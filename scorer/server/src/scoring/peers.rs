@@ -119,10 +119,8 @@ impl PeerLookup {
             return Vec::new();
         }
 
-        // A sample has a hybrid model's attention blocks, whether or not the peer can resume there.
-        let comparable_tokens =
-            |scored: &ScoredEndpoint| scored.reusable_tokens() + scored.attention_only_tokens();
-        let own_tokens = own.iter().map(comparable_tokens).max().unwrap_or(0);
+        let own_tokens = own.iter().map(ScoredEndpoint::tokens_comparable_to_peers);
+        let own_tokens = own_tokens.max().unwrap_or(0);
         let mut scored_endpoints = Vec::new();
         for plan in &self.plans {
             let prompt = prompt_keys(plan, source);

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto_api::v1::{EndpointScore, ScoreResponse, Trust, TrustReason};
 use proto_api::{Input, ScoreQuery};
-use proto_model::{ATTENTION_ONLY_WEIGHT, GroupNeeds, Medium};
+use proto_model::{ATTENTION_ONLY_WEIGHT, GroupNeeds, KeySpace, Medium};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use scorer_server::{ModelsSettings, ScorerSettings, SharedTierSettings};
+use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings, SharedTierSettings};
 use serde_json::json;
 
 use crate::common::groups::{group, publish_groups};
@@ -110,15 +110,62 @@ async fn best_holders_include_the_best_hit_beside_longer_attention_matches() {
     assert_eq!(seen.len(), 31, "equal holders are drawn at random");
 }
 
+#[tokio::test]
+async fn best_holders_include_a_hit_that_ends_with_the_prompt_in_an_offload_tier() {
+    let world = World::new().await;
+    for number in 0..30 {
+        holds(&world, &format!("other-{number}"), PROMPT_BLOCKS, &[]).await;
+    }
+    holds(&world, "best", PROMPT_BLOCKS, &[PROMPT_BLOCKS]).await;
+    let full = space("m", None, 4);
+    let copy = vec![stored(&full, &prompt(), Medium::Cpu)];
+    world
+        .publish_at(&publisher("best", 0), &full, 1, copy)
+        .await;
+
+    for seed in 1..=10 {
+        let query = ScoreQuery {
+            input: Input::Tokens(prompt()[..4 * PROMPT_BLOCKS].to_vec()),
+            ..best_holders(2, seed)
+        };
+        let answer = world.score(query).await.unwrap();
+
+        assert_eq!(matches(&answer)[0], ("best", 48, 48));
+    }
+}
+
+/// A drawn pool, and a query about it.
+struct DrawnFleet {
+    world: World,
+    query: ScoreQuery,
+}
+
 /// Engines with states, with windows and with one group. Most fleets have only a few kinds of cache, so that
 /// many holders are equal.
-async fn drawn_fleet(random: &mut SmallRng) -> World {
-    let world = World::new().await;
-    let needs = [GroupNeeds::State, GroupNeeds::Window(6)];
-    let usual_needs = needs[random.random_range(0..2)];
+async fn drawn_fleet(random: &mut SmallRng) -> DrawnFleet {
+    let model = ModelSettings {
+        name: "m".to_owned(),
+        eagle: random.random_bool(0.2),
+        ..ModelSettings::default()
+    };
+    let models = vec![model];
+    let world = World::with(ModelsSettings { models }, ScorerSettings::default()).await;
+
+    // Half of the prompts end with a block.
+    let mut asked = prompt();
+    asked.truncate(4 * PROMPT_BLOCKS + random.random_range(0..2));
+    let query = ScoreQuery::new("m", Input::Tokens(asked));
+
+    let state = group(1, GroupNeeds::State);
+    let large_state = KeySpace {
+        block_size: 8,
+        ..state.clone()
+    };
+    let window = group(2, GroupNeeds::Window(6));
+    let usual = [&state, &large_state, &window][random.random_range(0..3)];
     let is_mixed = random.random_bool(0.3);
-    let shared_blocks = random.random_range(1..PROMPT_BLOCKS);
-    let marker_chance = [0.0, 0.1, 0.5, 1.0][random.random_range(0..4)];
+    let shared_blocks = random.random_range(1..2 * PROMPT_BLOCKS).min(PROMPT_BLOCKS);
+    let marker_chance = [0.0, 0.02, 0.1, 0.5, 1.0][random.random_range(0..5)];
 
     for number in 0..random.random_range(1..40) {
         let blocks = if random.random_bool(0.7) {
@@ -126,54 +173,60 @@ async fn drawn_fleet(random: &mut SmallRng) -> World {
         } else {
             random.random_range(1..=PROMPT_BLOCKS)
         };
-        let mut markers =
+        let held = &prompt()[..4 * blocks];
+        let markers =
             |_| Vec::from_iter((1..=blocks).filter(|_| random.random_bool(marker_chance)));
-        let [first, second] = [1, 2].map(&mut markers);
+        let [first, second] = [1, 2].map(markers);
 
         let groups = match random.random_range(0..8) {
             0 if is_mixed => Vec::new(),
-            1 if is_mixed => vec![
-                (group(1, needs[0]), &first[..]),
-                (group(2, needs[1]), &second),
-            ],
-            _ => vec![(group(1, usual_needs), &first[..])],
+            1 if is_mixed => vec![(state.clone(), &first[..]), (window.clone(), &second)],
+            _ => vec![(usual.clone(), &first[..])],
         };
         let engine = publisher(&format!("10.0.0.{}", number / 2), number % 2);
-        publish_groups(&world, &engine, &prompt()[..4 * blocks], &groups).await;
+        publish_groups(&world, &engine, held, &groups).await;
 
+        if random.random_bool(0.2) {
+            let full = space("m", None, 4);
+            let copy = vec![stored(&full, held, Medium::Cpu)];
+            world.publish_at(&engine, &full, 1, copy).await;
+        }
         if random.random_bool(0.2) {
             let with_keys = ScoreQuery {
                 include_route_keys: true,
-                ..query()
+                ..query.clone()
             };
             let keys = world.score(with_keys).await.unwrap().route_keys.remove(0);
             world.record(&engine, Route::speculative(keys.keys)).await;
         }
     }
-    world
+    DrawnFleet { world, query }
 }
 
-/// By endpoint: the best hit of its ranks, and the best worth.
+/// By endpoint: the best hit of its ranks, and the best worth. Hits are in matched blocks, as for dense models.
 fn ratings(answer: &ScoreResponse) -> BTreeMap<&str, (u32, f64)> {
     let mut ratings = BTreeMap::<_, (u32, f64)>::new();
     for row in &answer.endpoints {
+        let hit_tokens = 4 * row.matched_blocks;
         let attention = ATTENTION_ONLY_WEIGHT * f64::from(row.attention_only_tokens());
         let (hit, worth) = ratings.entry(row.address.as_str()).or_default();
-        *hit = row.reusable_tokens.max(*hit);
-        *worth = worth.max(f64::from(row.reusable_tokens) + attention);
+        *hit = hit_tokens.max(*hit);
+        *worth = worth.max(f64::from(hit_tokens) + attention);
     }
     ratings
 }
 
 #[tokio::test]
 async fn best_holders_of_drawn_hybrid_fleets_agree_with_the_whole_answer() {
-    for seed in 1..=150 {
+    for seed in 1..=300 {
         let random = &mut SmallRng::seed_from_u64(seed);
-        let world = drawn_fleet(random).await;
+        let DrawnFleet { world, mut query } = drawn_fleet(random).await;
         let count = random.random_range(1..6);
 
-        let whole = world.score(query()).await.unwrap();
-        let best = world.score(best_holders(count, seed)).await.unwrap();
+        let whole = world.score(query.clone()).await.unwrap();
+        query.best_holders = count;
+        query.seed = seed;
+        let best = world.score(query).await.unwrap();
 
         let listed = ratings(&best);
         let mut unlisted = ratings(&whole);

@@ -75,9 +75,9 @@ fn lack_of_trust(
              events guide",
         ),
         TrustReason::MissingGroup => (
-            "the same KV-cache groups at all engines of a model",
-            "if this lasts while the engine serves long prompts, start the model's engines with the \
-             same version and flags",
+            "all of the engine's KV events, or the KV-cache groups of its model's other engines",
+            "if this lasts while the engine serves long prompts, it has fewer groups. Restart it, so \
+             that KVAtlas gets all its events",
         ),
 
         // The first six have findings of their own, and the others need no operator.

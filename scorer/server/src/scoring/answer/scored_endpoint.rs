@@ -82,6 +82,13 @@ impl ScoredEndpoint {
         }
     }
 
+    /// The tokens that another cluster would estimate here. A sample of keys has a hybrid model's attention
+    /// blocks, whether or not the engine can resume there.
+    pub(crate) fn tokens_comparable_to_peers(&self) -> u32 {
+        self.reusable_tokens()
+            .saturating_add(self.attention_only_tokens())
+    }
+
     /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
     pub(crate) fn has_incomplete_events(&self) -> bool {
         let identity = self.identity();

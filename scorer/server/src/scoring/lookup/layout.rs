@@ -113,32 +113,43 @@ impl<'plan> LayoutLookup<'_, 'plan> {
         }
     }
 
-    /// The lengths at which holders of at most `blocks` attention blocks may have a hit, longest first, each
-    /// with the holders that have one group's state or window there. The cost does not grow with the holders.
-    /// `None` if the layout has no such group under this plan.
+    /// The lengths at which holders with these `attention` matches may have a hit, longest first, each with
+    /// the holders that have one group's state or window there. The cost does not grow with the holders.
+    /// `None` if no such group limits all their hits.
     pub(super) fn possible_hits<'s>(
         &'s self,
         layout: &CacheLayout,
-        blocks: u32,
+        attention: &[Match],
         scratch: &'s mut Scratch,
     ) -> Option<impl Iterator<Item = (usize, Vec<TiedHolders>)> + use<'s>> {
         let ends_every_hit =
             |group: &&LayoutGroup| matches!(group.needs, GroupNeeds::State | GroupNeeds::Window(_));
         let groups = layout.known_groups().filter(ends_every_hit);
         let group = *groups.max_by_key(|group| group.needs)?;
-        if !self.applies(layout, &Match::on_gpu(Holder(0), 0)) {
+        if !attention.iter().all(|full| self.applies(layout, full)) {
             return None;
         }
 
         // A tail can reach into the next block.
         let anchor = self.plan.space.block_size;
+        let blocks = attention.iter().map(|full| full.blocks).max().unwrap_or(0);
         let blocks = (blocks as usize + 1).saturating_sub(self.reuse.drops_last.into());
-        let before_next_block = (blocks * anchor as usize).saturating_sub(1);
-        let longest = before_next_block.min(self.longest_hit());
+        let mut longest = (blocks * anchor as usize).saturating_sub(1);
+
+        let index = self.query.content.index();
+        if longest > self.longest_hit()
+            && self
+                .reuse
+                .holders_that_load_last(index, self.keys)
+                .is_empty()
+        {
+            longest = self.longest_hit();
+        }
 
         let alignment = layout.alignment(anchor) as usize;
         let lengths = (1..=longest / alignment).rev().map(move |n| n * alignment);
-        let mut markers = PromptMarkers::new(self.keyed_prompt(), anchor, true, scratch);
+        let has_inner = layout.anchor.is_some();
+        let mut markers = PromptMarkers::new(self.keyed_prompt(), anchor, has_inner, scratch);
         let with_holders = lengths.map(move |length| (length, markers.tied_before(&group, length)));
         Some(with_holders.filter(|(_, tied)| !tied.is_empty()))
     }

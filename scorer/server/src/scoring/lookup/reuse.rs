@@ -84,6 +84,23 @@ impl ReuseLimits {
         loaded.saturating_sub(self.drops_last.into())
     }
 
+    /// The holders that may reuse the block with the prompt's last token, because they have it in an offload
+    /// tier.
+    pub(super) fn holders_that_load_last(
+        &self,
+        index: &PrefixIndex,
+        keys: &[BlockKey],
+    ) -> HashSet<Holder> {
+        let covers_prompt = keys.len() > self.max_blocks;
+        let last = keys.last().filter(|_| covers_prompt && self.loads_last);
+
+        let holders = last.into_iter().flat_map(|last| index.holders(*last));
+        holders
+            .filter(|(_, media)| !media.without(Medium::Gpu).is_empty())
+            .map(|(holder, _)| holder)
+            .collect()
+    }
+
     /// The number of reusable blocks of each holder that reuses fewer than it matches.
     pub(super) fn ends(
         &self,
@@ -98,18 +115,7 @@ impl ReuseLimits {
             return ends;
         }
 
-        let mut offloaded = HashSet::new();
-        if covers_prompt
-            && self.loads_last
-            && let Some(last) = keys.last()
-        {
-            for (holder, media) in index.holders(*last) {
-                if !media.without(Medium::Gpu).is_empty() {
-                    offloaded.insert(holder);
-                }
-            }
-        }
-
+        let offloaded = self.holders_that_load_last(index, keys);
         for found in found {
             let held = found.full.blocks as usize;
             let loads_last = held == keys.len() && offloaded.contains(&found.holder);

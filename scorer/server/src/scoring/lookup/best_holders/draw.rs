@@ -68,13 +68,13 @@ impl<'a> HolderDraw<'a> {
         runs.sort_by(|(a, _), (b, _)| order(a, b).then(b.blocks.cmp(&a.blocks)));
 
         for equal in runs.chunk_by(|(a, _), (b, _)| a == b) {
-            if self.last_of_full().is_some() {
+            if self.cutoff().is_some() {
                 return;
             }
 
             let (rating, _) = equal[0];
             let mut tied = EquallyRatedHolders::new(equal.iter().map(|(_, holders)| *holders));
-            while self.last_of_full().is_none()
+            while self.cutoff().is_none()
                 && let Some(holder) = tied.draw(self.index, random)
             {
                 self.add(holder, rating);
@@ -83,7 +83,7 @@ impl<'a> HolderDraw<'a> {
     }
 
     /// The last rating if the draw is full. No holder that remains is better.
-    pub(super) fn last_of_full(&self) -> Option<MatchRating> {
+    pub(super) fn cutoff(&self) -> Option<MatchRating> {
         let last = self.drawn.last()?;
         (self.endpoints.len() > self.best_holders).then_some(last.rating)
     }

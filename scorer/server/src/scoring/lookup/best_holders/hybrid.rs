@@ -7,6 +7,7 @@
 
 use proto_model::Medium;
 use scorer_index::{HolderFilter, TiedHolders};
+use scorer_replica::KnownPublisher;
 
 use super::draw::HolderDraw;
 use super::{BestHolderSelector, MatchRating};
@@ -15,6 +16,10 @@ use crate::scoring::lookup::index_query::{HolderMatch, IndexQuery};
 use crate::scoring::lookup::layout::LayoutLookup;
 use crate::scoring::lookup::matches::{LookupBuffers, add_matches};
 use crate::scoring::lookup::reuse::ReuseLimits;
+
+/// Up to so many engines with one group are all in the sample, such as a canary or engines that have just
+/// started.
+const SAMPLED_WITH_ONE_GROUP_MAX: usize = 32;
 
 struct HolderSample {
     holders: HolderFilter,
@@ -36,7 +41,7 @@ impl BestHolderSelector<'_> {
         if let Some(HolderSample { holders, bound }) = self.sample(named, plan, source, workspace) {
             let found_before = self.found.len();
             add_matches(&named.among(holders), plan, source, workspace, &mut matches);
-            let reached = self.add_matches(named, &matches);
+            let reached = self.keep_best_of(named, &matches);
             if reached.hit >= bound.hit && reached.worth >= bound.worth {
                 return;
             }
@@ -46,7 +51,7 @@ impl BestHolderSelector<'_> {
         }
 
         add_matches(&named.among_all(), plan, source, workspace, &mut matches);
-        self.add_matches(named, &matches);
+        self.keep_best_of(named, &matches);
     }
 
     /// `None` if some holders have no attention blocks by which they could be drawn.
@@ -70,16 +75,32 @@ impl BestHolderSelector<'_> {
             || HolderDraw::new(query, rendering, index, &directory).of_hybrid_model(model);
         let mut holders = named.filter.clone().unwrap_or_default();
 
-        let rate = |(found, tied)| (self.rate(&found, plan.space.block_size, false), tied);
-        let mut runs: Vec<_> = index.lookup_ties(keys, scratch).map(rate).collect();
+        let ties: Vec<_> = index.lookup_ties(keys, scratch).collect();
+        let block_size = plan.space.block_size;
+        let rate = |(found, tied): &(_, _)| (self.rate(found, block_size, false), *tied);
+        let mut runs: Vec<_> = ties.iter().map(rate).collect();
         let mut by_attention = new_draw();
         by_attention.take_best(&mut runs, MatchRating::by_worth, &mut self.ties);
         holders.extend(by_attention.holders());
 
-        // What the remaining holders may have. More blocks on a slower medium can be worth less.
-        let attention = by_attention.last_of_full().unwrap_or_default().worth;
-        let remaining = runs.iter().filter(|(rating, _)| rating.worth <= attention);
-        let blocks = remaining.map(|(rating, _)| rating.blocks).max();
+        // What the holders may have that were not drawn.
+        let attention = by_attention.cutoff().unwrap_or_default().worth;
+        let remaining = ties.into_iter().map(|(found, _)| found);
+        let remaining: Vec<_> = remaining
+            .filter(|found| self.weighted_tokens(found, block_size) <= attention)
+            .collect();
+
+        // Engines with one group can reuse all their blocks.
+        let mut hit: f64 = 0.0;
+        let with_one_group = directory.publishers_without_layout(model);
+        let with_one_group: Vec<_> = with_one_group
+            .take(SAMPLED_WITH_ONE_GROUP_MAX + 1)
+            .collect();
+        if with_one_group.len() > SAMPLED_WITH_ONE_GROUP_MAX {
+            hit = attention;
+        } else {
+            holders.extend(with_one_group.into_iter().flat_map(KnownPublisher::holders));
+        }
 
         let lookup = LayoutLookup {
             query: &named.among_all(),
@@ -88,40 +109,47 @@ impl BestHolderSelector<'_> {
             keys,
             reuse: ReuseLimits::of(source, plan, keys),
         };
-        let weights = Medium::ALL.map(|medium| self.weights.get(medium));
-        let weight_max = weights.into_iter().fold(0.0, f64::max);
-
-        let mut hit: f64 = 0.0;
-        if directory.has_publisher_without_layout(model) {
-            hit = attention;
-        }
         for layout in directory.layouts(model) {
-            let Some(possible_hits) = lookup.possible_hits(layout, blocks.unwrap_or(0), scratch)
-            else {
+            let Some(possible_hits) = lookup.possible_hits(layout, &remaining, scratch) else {
                 hit = hit.max(attention);
                 continue;
             };
 
             let mut by_state = new_draw();
-            for (tokens, tied) in possible_hits {
-                let rating = MatchRating::of(weight_max * tokens as f64, 0.0);
-                let mut runs: Vec<_> = tied.into_iter().map(|tied| (rating, tied)).collect();
-                by_state.take_best(&mut runs, MatchRating::by_hit, &mut self.ties);
-                if by_state.last_of_full().is_some() {
-                    hit = hit.max(rating.hit);
-                    break;
-                }
-            }
+            let state = self.draw_by_state(&mut by_state, possible_hits);
             holders.extend(by_state.holders());
+
+            let longest_tail = block_size.saturating_sub(layout.alignment(block_size));
+            hit = hit.max(state.min(attention + self.weights.gpu * f64::from(longest_tail)));
         }
 
         let bound = MatchRating::of(hit, attention);
         Some(HolderSample { holders, bound })
     }
 
+    /// Returns the most weighted tokens that a holder may reuse if it was not drawn.
+    fn draw_by_state(
+        &mut self,
+        draw: &mut HolderDraw<'_>,
+        possible_hits: impl Iterator<Item = (usize, Vec<TiedHolders>)>,
+    ) -> f64 {
+        let weights = Medium::ALL.map(|medium| self.weights.get(medium));
+        let weight_max = weights.into_iter().fold(0.0, f64::max);
+
+        for (tokens, tied) in possible_hits {
+            let rating = MatchRating::of(weight_max * tokens as f64, 0.0);
+            let mut runs: Vec<_> = tied.into_iter().map(|tied| (rating, tied)).collect();
+            draw.take_best(&mut runs, MatchRating::by_hit, &mut self.ties);
+            if let Some(cutoff) = draw.cutoff() {
+                return cutoff.hit;
+            }
+        }
+        0.0
+    }
+
     /// Takes the best of these matches by their worth, and the best by their hits. Returns the worth and the
     /// hit that a further holder would have to exceed.
-    fn add_matches(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch<'_>]) -> MatchRating {
+    fn keep_best_of(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch<'_>]) -> MatchRating {
         let run = |found: &HolderMatch<'_>| {
             (
                 self.rate_hybrid(found, named),
@@ -137,7 +165,7 @@ impl BestHolderSelector<'_> {
             let mut draw = HolderDraw::new(self.query, self.rendering, index, &directory);
             draw.take_best(&mut runs, order, &mut self.ties);
             self.keep(&draw);
-            draw.last_of_full().unwrap_or_default()
+            draw.cutoff().unwrap_or_default()
         });
 
         MatchRating {
