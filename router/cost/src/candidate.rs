@@ -21,6 +21,8 @@ pub struct Candidate {
     /// Tokens after `reusable_tokens` of which a hybrid model's engine holds only the attention blocks. It
     /// computes them again, but then keeps the state or the window that later requests need.
     pub attention_only_tokens: u32,
+    /// A hit needs a Mamba state or a sliding window there.
+    pub is_hybrid: bool,
     /// The endpoint has computed most of that prefix already, and has done so for another conversation.
     pub has_shared_prefix: bool,
     pub sharing: PrefixSharing,

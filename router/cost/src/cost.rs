@@ -49,6 +49,9 @@ use crate::speed::work;
 /// computed again later.
 const COPY_WEIGHT: f64 = 2.0;
 
+/// A hybrid model's engine computes a shared prefix once more before its copy gives hits.
+const HYBRID_COPY_WEIGHT: f64 = 1.0;
+
 /// The context for which `sequence_delay_us` is given.
 const DELAY_CONTEXT_TOKENS: f64 = 7_000.0;
 
@@ -333,7 +336,7 @@ impl<'a> RequestCostModel<'a> {
         };
         let mut missing: Vec<f64> = candidates.iter().map(missing_at).collect();
         if !policy.is_by_load_alone() {
-            attention::deduct(&mut missing, candidates, prompt_tokens);
+            attention::deduct(&mut missing, candidates);
         }
 
         let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
@@ -344,11 +347,14 @@ impl<'a> RequestCostModel<'a> {
         let mut longest = candidates.iter().zip(&missing);
         let is_shared = longest
             .any(|(candidate, missing)| candidate.has_shared_prefix && *missing == new_tokens);
-        let copy_weight = if is_shared {
+        let mut copy_weight = if is_shared {
             1.0 + (COPY_WEIGHT - 1.0) * pool.kv_usage
         } else {
             COPY_WEIGHT
         };
+        if candidates.iter().any(|candidate| candidate.is_hybrid) {
+            copy_weight += HYBRID_COPY_WEIGHT;
+        }
 
         Self {
             policy,

@@ -7,38 +7,30 @@ use proto_model::ATTENTION_ONLY_WEIGHT;
 
 use super::{Cost, RequestCostModel};
 use crate::candidate::Candidate;
-use crate::share::share;
+
+/// What an attention-only token is worth if another engine has a hit on it. That engine serves the later
+/// requests too, so these blocks only make their engine the best place for a second copy. The weight is below
+/// that of every cache tier by default.
+const REDUNDANT_WEIGHT: f64 = 0.25;
 
 /// Takes the worth of each candidate's attention blocks off the tokens that it lacks.
-pub(super) fn deduct(missing: &mut [f64], candidates: &[Candidate], prompt_tokens: f64) {
+pub(super) fn deduct(missing: &mut [f64], candidates: &[Candidate]) {
     if candidates.iter().all(|one| one.attention_only_tokens == 0) {
         return;
     }
 
-    // Loading a hit from a slower cache tier is still better than computing it again.
-    let weight = ATTENTION_ONLY_WEIGHT * tier_weight_of_longest_hit(candidates, prompt_tokens);
-
+    let hits = candidates.iter().map(|one| one.reusable_tokens);
+    let longest_hit = hits.fold(0, u32::max);
     for (missing, candidate) in missing.iter_mut().zip(candidates) {
         // Fetched tokens come with their state.
-        let tokens = candidate
-            .attention_only_tokens
-            .saturating_sub(candidate.fetched_tokens);
-        *missing -= weight * f64::from(tokens).min(*missing);
+        let start = candidate.cached_tokens();
+        let end = candidate.matched_tokens().max(start);
+        let redundant_end = longest_hit.clamp(start, end);
+
+        let worth = REDUNDANT_WEIGHT * f64::from(redundant_end - start)
+            + ATTENTION_ONLY_WEIGHT * f64::from(end - redundant_end);
+        *missing = (*missing - worth).max(0.0);
     }
-}
-
-/// 1 if no candidate has a hit.
-fn tier_weight_of_longest_hit(candidates: &[Candidate], prompt_tokens: f64) -> f64 {
-    let longest = candidates.iter().map(|one| one.reusable_tokens).max();
-    let Some(tokens) = longest.filter(|tokens| *tokens > 0) else {
-        return 1.0;
-    };
-
-    let holders = candidates
-        .iter()
-        .filter(|one| one.reusable_tokens == tokens);
-    let prefix = holders.map(|one| share(one.prefix)).fold(0.0, f64::max);
-    share(prefix * prompt_tokens / f64::from(tokens))
 }
 
 impl RequestCostModel<'_> {

@@ -77,6 +77,48 @@ fn attention_blocks_lose_to_a_hit_in_any_cache_tier() {
 }
 
 #[test]
+fn attention_blocks_outbid_a_shorter_hit_only_if_two_requests_compute_less() {
+    let holder = with_attention_blocks(&Candidate::default());
+    for (hit_tokens, expected) in [(DOCUMENT / 3, 0), (2 * DOCUMENT / 3, 1)] {
+        let shorter_hit = Candidate {
+            reusable_tokens: hit_tokens,
+            prefix: f64::from(hit_tokens) / f64::from(PROMPT),
+            ..Candidate::default()
+        };
+
+        assert_eq!(first(&[holder, shorter_hit]).0, expected, "{hit_tokens}");
+    }
+}
+
+#[test]
+fn request_that_leaves_a_hit_goes_to_the_engine_with_attention_blocks() {
+    let overloaded = Candidate {
+        in_flight: busy(200_000).in_flight,
+        ..with_hit(1.0)
+    };
+    let pool = [
+        overloaded,
+        Candidate::default(),
+        with_attention_blocks(&busy(0)),
+    ];
+
+    assert_eq!(first(&pool), (2, SelectionReason::Spill { from: 0 }));
+}
+
+#[test]
+fn hybrid_prefix_is_copied_later_than_a_dense_one() {
+    for (is_hybrid, expected) in [(false, 1), (true, 0)] {
+        let holder = Candidate {
+            in_flight: busy(60_000).in_flight,
+            is_hybrid,
+            ..with_hit(1.0)
+        };
+
+        assert_eq!(first(&[holder, Candidate::default()]).0, expected);
+    }
+}
+
+#[test]
 fn attention_blocks_count_beside_a_p2p_source() {
     let mut fetching = Candidate::default();
     fetching.offer_source(&Policy::default(), 2_000, 0);

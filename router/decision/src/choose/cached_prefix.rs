@@ -31,9 +31,6 @@ const UNINDEXED_SHARE_MIN: f64 = 0.5;
 /// The events of a computed prompt usually reach the store within this time.
 const EVENT_DELAY: Duration = Duration::from_millis(250);
 
-/// Only models with Mamba states have larger blocks.
-const USUAL_BLOCK_TOKENS_MAX: u32 = 256;
-
 pub(super) struct CachedPrefixEstimator<'a> {
     prompt: &'a ScoredPrompt,
     hashes: &'a PromptHashes,
@@ -135,6 +132,7 @@ impl<'a> CachedPrefixEstimator<'a> {
             candidate.reusable_tokens = held[position].tokens.min(prompt_tokens);
             candidate.prefix = held[position].share;
 
+            candidate.is_hybrid = self.prompt.trace.hybrid;
             let attention_tokens = evidence[position].attention_tokens().min(prompt_tokens);
             candidate.attention_only_tokens =
                 attention_tokens.saturating_sub(candidate.reusable_tokens);
@@ -337,7 +335,7 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[PrefixEvidence]) -> Vec
     let counts_text = best(|known| known.estimated_share().max(known.recalled.share)) > threshold;
 
     let with_sent = |known: &PrefixEvidence, indexed: ReusablePrefix| match known.sent_by_keys {
-        Some(sent) => indexed.max(known.with_rest_of_large_block(sent, prompt_tokens)),
+        Some(sent) => indexed.max(sent),
         None if counts_text => {
             let sent_share = known.sent_share(indexed.share, most_indexed, prompt_tokens);
             let share = sent_share.max(known.estimated_share());
@@ -427,27 +425,6 @@ impl PrefixEvidence {
         let tokens = self.indexed.tokens;
         let tokens = tokens.saturating_add(self.attention_only_tokens);
         if self.is_suspect { tokens / 2 } else { tokens }
-    }
-
-    /// Extends the share of `sent` to where its text ends in the next block, as a match by text does.
-    ///
-    /// Each of a burst's equal prompts computes that rest, whichever engine gets it. As a cost of staying, the
-    /// rest of a large block would split the burst. That computes the whole prompt again, and gains little time.
-    fn with_rest_of_large_block(&self, sent: ReusablePrefix, prompt_tokens: u32) -> ReusablePrefix {
-        let block_size = self.block_size.map_or(0, NonZeroU32::get);
-        if sent.tokens == 0 || block_size <= USUAL_BLOCK_TOKENS_MAX {
-            return sent;
-        }
-
-        let next_block_end = f64::from(sent.tokens) + f64::from(block_size);
-        let text_share = self
-            .recalled
-            .share
-            .min(next_block_end / f64::from(prompt_tokens));
-        ReusablePrefix {
-            share: sent.share.max(text_share),
-            ..sent
-        }
     }
 
     /// An engine reuses only whole blocks, and always computes the last token.
@@ -553,26 +530,6 @@ mod tests {
         };
         for (prompt_tokens, reusable) in [(1_091, 1_088), (1_088, 1_072)] {
             assert_eq!(merge(prompt_tokens, 0.0, &[known])[0].tokens, reusable);
-        }
-    }
-
-    #[test]
-    fn sent_prompt_counts_into_the_rest_of_a_large_block_but_its_hit_does_not() {
-        for (block_size, words, expected) in [
-            (320, "sent=1000 by_keys=960", (960, 1000)),
-            (320, "sent=1000 by_keys=320", (320, 640)),
-            (320, "sent=1000 by_keys=0", (0, 0)),
-            (64, "sent=1000 by_keys=960", (960, 960)),
-        ] {
-            let known = PrefixEvidence {
-                block_size: NonZeroU32::new(block_size),
-                ..evidence(words)
-            };
-
-            let held = merge(1000, 0.0, &[known])[0];
-
-            let counted = (held.share * 1000.0).round() as u32;
-            assert_eq!((held.tokens, counted), expected, "{block_size}: {words}");
         }
     }
 

@@ -266,9 +266,10 @@ impl CacheMissReason {
                 remedy: "An engine held these attention blocks, but continues only where it has also \
                     kept a state or a window. It keeps one when a second prompt branches off there, \
                     so it computes a shared prefix twice. With sliding windows, vLLM's \
-                    --prefix-cache-retention-interval None avoids that, and takes more cache. If \
-                    conversations miss too, their states are evicted: give the engines more cache, or \
-                    raise SGLang's --mamba-full-memory-ratio or --swa-full-tokens-ratio.",
+                    --prefix-cache-retention-interval None avoids that, and takes more cache. With \
+                    Mamba states it does not. If conversations miss too, their states are evicted: \
+                    give the engines more cache, or raise SGLang's --mamba-full-memory-ratio or \
+                    --swa-full-tokens-ratio.",
             },
             Self::PartialBlock => &ReasonText {
                 cause: CacheMissCategory::NotCacheable,

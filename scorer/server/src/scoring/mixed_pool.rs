@@ -387,6 +387,7 @@ fn longer_trace(one: PrefixTrace, other: PrefixTrace) -> PrefixTrace {
         held_tokens,
         last_held_key,
         attention_tokens,
+        hybrid: one.hybrid || other.hybrid,
         obstacle,
         block_size,
         ..std::cmp::max_by_key(one, other, known)

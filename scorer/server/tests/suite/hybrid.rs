@@ -105,6 +105,8 @@ async fn best_holders_include_the_best_hit_beside_longer_attention_matches() {
         assert_eq!(listed.len(), 3);
         assert!(listed[1..].iter().all(|(_, _, matched)| *matched == 40));
         assert_eq!(answer.unlisted_blocks, Some(3));
+        let again = world.score(best_holders(3, seed)).await.unwrap();
+        assert_eq!(matches(&again), listed, "a seed repeats its draw");
         seen.extend(listed.iter().map(|(address, ..)| (*address).to_owned()));
     }
     assert_eq!(seen.len(), 31, "equal holders are drawn at random");

@@ -98,6 +98,7 @@ async fn trace_shows_attention_blocks_beyond_the_longest_hit_of_any_engine() {
     let prompt = tokens(1, 40);
     let held_past_attention = async || {
         let trace = trace_of(&world, Input::Tokens(prompt.clone())).await;
+        assert!(trace.hybrid);
         [trace.held_tokens, trace.past_tokens, trace.attention_tokens]
     };
 

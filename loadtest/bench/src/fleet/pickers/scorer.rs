@@ -40,6 +40,7 @@ pub(crate) struct PrefixLookupResult {
     pub(crate) blocks: u32,
     /// What a route for this prompt is to have.
     pub(crate) keys: Vec<u64>,
+    pub(crate) is_hybrid: bool,
     /// By engine.
     pub(crate) held: Vec<CachedPrefixBlocks>,
     /// By cluster: the tokens that its sample of keys promises. Empty without peers.
@@ -269,6 +270,10 @@ impl PrefixLookupResult {
                 block_size: self.block_tokens,
                 keys: self.keys,
             }],
+            trace: self.is_hybrid.then(|| v1::PrefixTrace {
+                hybrid: true,
+                ..Default::default()
+            }),
             ..Default::default()
         }
     }
@@ -319,6 +324,7 @@ mod tests {
             block_tokens: 100,
             blocks: 40,
             keys: Vec::new(),
+            is_hybrid: true,
             held: held.collect(),
             at_peers: Vec::new(),
         };

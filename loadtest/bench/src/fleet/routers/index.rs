@@ -110,6 +110,7 @@ impl<'a> SimulatedRouteIndex<'a> {
             block_tokens: 0,
             blocks: keys.len() as u32,
             keys: Vec::new(),
+            is_hybrid: false,
             held,
             at_peers: Vec::new(),
         }
@@ -188,6 +189,7 @@ impl Index for IndexWithCaches<'_, '_> {
             block_tokens: trace.block_tokens,
             blocks: keys.len() as u32,
             keys,
+            is_hybrid: self.engines.iter().any(|engine| engine.cache.is_hybrid()),
             held,
             at_peers: Vec::new(),
         };

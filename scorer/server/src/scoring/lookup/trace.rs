@@ -32,6 +32,7 @@ pub(crate) struct CacheMissTracer<'a> {
     last_held_key: Option<BlockKey>,
     /// The longest prefix that a hybrid model's engine would reuse if it had a state or a window there.
     attention_tokens: u32,
+    is_hybrid: bool,
     /// Of the store and the plan that know the most of the prompt.
     furthest: Option<KnownPrefixLengths>,
 }
@@ -74,6 +75,7 @@ impl<'a> CacheMissTracer<'a> {
             held_tokens: 0,
             last_held_key: None,
             attention_tokens: 0,
+            is_hybrid: false,
             furthest: None,
         }
     }
@@ -90,6 +92,7 @@ impl<'a> CacheMissTracer<'a> {
     pub(super) fn add(&mut self, traced: &PromptMatchesInStore<'_>, workspace: &mut LookupBuffers) {
         let content = traced.query.content;
         let block_size = traced.plan.space.block_size;
+        self.is_hybrid |= content.directory().is_hybrid(&traced.plan.space.model);
 
         let mut longest = LongestMatches::default();
         longest.extend(content, traced.matches);
@@ -178,6 +181,7 @@ impl<'a> CacheMissTracer<'a> {
             block_size: reach.block_size,
             held_tokens: self.held_tokens,
             attention_tokens,
+            hybrid: self.is_hybrid,
             last_held_key: self.last_held_key.map(|key| key.0),
             past_tokens: if reach.past > 0 { reach.tokens() } else { 0 },
             engine_ended: reach.has_engine_ended,

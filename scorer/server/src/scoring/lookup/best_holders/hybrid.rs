@@ -150,14 +150,13 @@ impl BestHolderSelector<'_> {
     /// Takes the best of these matches by their worth, and the best by their hits. Returns the worth and the
     /// hit that a further holder would have to exceed.
     fn keep_best_of(&mut self, named: &IndexQuery<'_>, matches: &[HolderMatch<'_>]) -> MatchRating {
-        let run = |found: &HolderMatch<'_>| {
-            (
-                self.rate_hybrid(found, named),
-                TiedHolders::one(found.holder),
-            )
-        };
-        let mut runs: Vec<_> = matches.iter().map(run).collect();
-        runs.sort_by_key(|(rating, _)| !rating.is_named);
+        // Matches come in no fixed order, and a seed must draw the same holders in every call.
+        let rate = |found: &HolderMatch<'_>| (self.rate_hybrid(found, named), found.holder);
+        let mut rated: Vec<_> = matches.iter().map(rate).collect();
+        rated.sort_unstable_by_key(|(rating, holder)| (!rating.is_named, holder.0));
+
+        let run = |(rating, holder)| (rating, TiedHolders::one(holder));
+        let mut runs: Vec<_> = rated.into_iter().map(run).collect();
 
         let directory = named.content.directory();
         let [by_worth, by_hit] = [MatchRating::by_worth, MatchRating::by_hit].map(|order| {
