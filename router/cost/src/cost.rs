@@ -62,9 +62,6 @@ const SEQUENCE_TOKENS: f64 = 500.0;
 /// endpoint from ever giving a prefix away.
 const WAITING_FOR_CAPACITY_MAX: f64 = 12.0;
 
-/// At this multiple of the pool's crowding, every second evicted token is of a live conversation.
-const CROWDED: f64 = 1.5;
-
 /// The weight of each further use of a token that evicts a live conversation.
 const EVICTION_WEIGHT: f64 = 3.0;
 
@@ -118,6 +115,8 @@ struct CandidateCostCalculator<'a> {
     candidate: &'a Candidate,
     /// The candidate's entry of [`RequestCostModel::missing`].
     missing_tokens: f64,
+    /// The tokens for which it takes new blocks. These include attention blocks that it computes again.
+    stored_tokens: f64,
     /// The candidate's entry of [`RequestCostModel::copy_seconds`].
     copy_seconds: f64,
     fetch_saving: FetchSaving,
@@ -261,10 +260,9 @@ impl CandidateCostCalculator<'_> {
     /// New tokens evict the contexts of paused conversations, the more likely the more crowded the
     /// endpoint is. They stay for as long as they are used again.
     fn eviction_seconds(&self) -> f64 {
-        let odds = (self.pool.crowding(self.candidate) / CROWDED).powi(3);
-        let chance = share(odds / (1.0 + odds));
-        let seconds = self.model.seconds(self.missing_tokens) - self.fetch_saving.harmless_seconds;
-        let own_seconds = (seconds - self.model.paid_by_others(self.missing_tokens)).max(0.0);
+        let chance = self.pool.eviction_chance(self.candidate);
+        let seconds = self.model.seconds(self.stored_tokens) - self.fetch_saving.harmless_seconds;
+        let own_seconds = (seconds - self.model.paid_by_others(self.stored_tokens)).max(0.0);
 
         EVICTION_WEIGHT * self.pool.reuses * chance * own_seconds
     }
@@ -335,12 +333,12 @@ impl<'a> RequestCostModel<'a> {
             }
         };
         let mut missing: Vec<f64> = candidates.iter().map(missing_at).collect();
-        if !policy.is_by_load_alone() {
-            attention::deduct(&mut missing, candidates);
-        }
 
-        let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
         let pool = PoolMeans::of(policy, candidates, prompt_tokens);
+        if !policy.is_by_load_alone() {
+            attention::deduct(&mut missing, candidates, &pool);
+        }
+        let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
 
         // A copy of a shared prefix serves later requests too, which makes up for what it evicts until the
         // caches are full of running requests.
@@ -413,6 +411,7 @@ impl<'a> RequestCostModel<'a> {
             model: self,
             candidate,
             missing_tokens: self.missing[index],
+            stored_tokens: self.really_missing(index),
             copy_seconds,
             fetch_saving: self.fetch_saving(index, copy_seconds),
             pace: self.pool.pace(self.policy, candidate),

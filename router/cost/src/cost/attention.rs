@@ -5,6 +5,7 @@
 
 use proto_model::ATTENTION_ONLY_WEIGHT;
 
+use super::pool_means::PoolMeans;
 use super::{Cost, RequestCostModel};
 use crate::candidate::Candidate;
 
@@ -14,7 +15,7 @@ use crate::candidate::Candidate;
 const REDUNDANT_WEIGHT: f64 = 0.25;
 
 /// Takes the worth of each candidate's attention blocks off the tokens that it lacks.
-pub(super) fn deduct(missing: &mut [f64], candidates: &[Candidate]) {
+pub(super) fn deduct(missing: &mut [f64], candidates: &[Candidate], pool: &PoolMeans) {
     if candidates.iter().all(|one| one.attention_only_tokens == 0) {
         return;
     }
@@ -29,7 +30,10 @@ pub(super) fn deduct(missing: &mut [f64], candidates: &[Candidate]) {
 
         let worth = REDUNDANT_WEIGHT * f64::from(redundant_end - start)
             + ATTENTION_ONLY_WEIGHT * f64::from(end - redundant_end);
-        *missing = (*missing - worth).max(0.0);
+
+        // A crowded engine may evict the new state before it is used.
+        let survival = 1.0 - pool.eviction_chance(candidate);
+        *missing = (*missing - survival * worth).max(0.0);
     }
 }
 

@@ -20,6 +20,9 @@ const HIT_RATE_MAX: f64 = 0.95;
 /// Below this share of live contexts, caches have capacity to spare.
 const LIVE_SHARE_MIN: f64 = 0.5;
 
+/// At this multiple of the pool's crowding, every second evicted token is of a live conversation.
+const CROWDED: f64 = 1.5;
+
 /// Engines whose speeds differ from the mean by less than this factor count as equal.
 const PACE_NOISE: f64 = 1.25;
 
@@ -129,8 +132,14 @@ impl PoolMeans {
         (live + tokens) / known_or(tier_tokens.into(), self.kv_tokens(candidate))
     }
 
+    /// The chance that a token which the endpoint evicts is of a live conversation.
+    pub(crate) fn eviction_chance(&self, candidate: &Candidate) -> f64 {
+        let odds = (self.crowding(candidate) / CROWDED).powi(3);
+        share(odds / (1.0 + odds))
+    }
+
     /// How full of live contexts an endpoint is, as a multiple of the mean.
-    pub(crate) fn crowding(&self, candidate: &Candidate) -> f64 {
+    fn crowding(&self, candidate: &Candidate) -> f64 {
         self.live_share_at(candidate) / self.live_share.max(LIVE_SHARE_MIN)
     }
 

@@ -65,6 +65,27 @@ fn attention_blocks_outweigh_a_short_queue_but_not_a_long_one() {
 }
 
 #[test]
+fn attention_blocks_do_not_keep_a_conversation_at_a_crowded_engine() {
+    let with_live = |live_tokens| Candidate {
+        in_flight: InFlightLoad {
+            live_tokens,
+            recent_tokens: 100.0,
+            repeated_tokens: 75.0,
+            ..InFlightLoad::default()
+        },
+        is_hybrid: true,
+        ..Candidate::default()
+    };
+
+    // A cache of unknown size counts as 300,000 tokens.
+    for (at_holder, at_other, expected) in [(80e3, 40e3, 0), (300e3, 150e3, 1)] {
+        let holder = with_attention_blocks(&with_live(at_holder));
+
+        assert_eq!(first(&[holder, with_live(at_other)]).0, expected);
+    }
+}
+
+#[test]
 fn attention_blocks_lose_to_a_hit_in_any_cache_tier() {
     let holder = with_attention_blocks(&Candidate::default());
     for tier_weight in [1.0, 0.8, 0.4] {
