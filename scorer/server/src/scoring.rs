@@ -322,6 +322,10 @@ impl PromptScorer {
             None => (candidates, queries),
         };
 
+        if let (Some(tracer), Some(best), None) = (&mut tracer, &best, rendering) {
+            tracer.note_best_holders(best.unlisted_blocks);
+        }
+
         let mut route_keys = RouteKeyLists::default();
         let wanted_keys = query.include_route_keys.then_some(&mut route_keys);
         let matches = lookup::lookup(

@@ -33,6 +33,8 @@ pub(crate) struct CacheMissTracer<'a> {
     /// The longest prefix that a hybrid model's engine would reuse if it had a state or a window there.
     attention_tokens: u32,
     is_hybrid: bool,
+    /// Set if the query's candidates include the best holders among all engines.
+    unlisted_blocks: Option<u32>,
     /// Of the store and the plan that know the most of the prompt.
     furthest: Option<KnownPrefixLengths>,
 }
@@ -76,6 +78,7 @@ impl<'a> CacheMissTracer<'a> {
             last_held_key: None,
             attention_tokens: 0,
             is_hybrid: false,
+            unlisted_blocks: None,
             furthest: None,
         }
     }
@@ -89,6 +92,11 @@ impl<'a> CacheMissTracer<'a> {
             .any(|seen_blocks| seen_blocks.may_continue(tail))
     }
 
+    /// The candidates include the best holders, and the best hit of any other engine has so many blocks.
+    pub(crate) fn note_best_holders(&mut self, unlisted_blocks: u32) {
+        self.unlisted_blocks = Some(unlisted_blocks);
+    }
+
     pub(super) fn add(&mut self, traced: &PromptMatchesInStore<'_>, workspace: &mut LookupBuffers) {
         let content = traced.query.content;
         let block_size = traced.plan.space.block_size;
@@ -96,7 +104,12 @@ impl<'a> CacheMissTracer<'a> {
 
         let mut longest = LongestMatches::default();
         longest.extend(content, traced.matches);
-        if let Some(next) = workspace.keys.get(longest.held)
+
+        // With a hybrid model, thousands of engines may hold the next block without a state.
+        let is_shorter = |blocks: u32| blocks as usize <= longest.held;
+        let knows_longest = self.is_hybrid && self.unlisted_blocks.is_some_and(is_shorter);
+        if !knows_longest
+            && let Some(next) = workspace.keys.get(longest.held)
             && let Some(others) = other_holders(traced.query, *next)
         {
             let mut matches = Vec::new();

@@ -88,8 +88,8 @@ impl<'a> HolderDraw<'a> {
         (self.endpoints.len() > self.best_holders).then_some(last.rating)
     }
 
-    pub(super) fn holders(&self) -> impl Iterator<Item = Holder> {
-        self.drawn.iter().map(|drawn| drawn.holder)
+    pub(super) fn holders(&self) -> impl Iterator<Item = &DrawnHolder<'a>> {
+        self.drawn.iter()
     }
 
     pub(super) fn best_of_each_endpoint(&self) -> impl Iterator<Item = &DrawnHolder<'a>> {

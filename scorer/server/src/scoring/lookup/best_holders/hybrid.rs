@@ -9,7 +9,7 @@ use proto_model::Medium;
 use scorer_index::{HolderFilter, TiedHolders};
 use scorer_replica::KnownPublisher;
 
-use super::draw::HolderDraw;
+use super::draw::{DrawnHolder, HolderDraw};
 use super::{BestHolderSelector, MatchRating};
 use crate::scoring::keys::{BlockKeyScheme, PromptKeySource};
 use crate::scoring::lookup::index_query::{HolderMatch, IndexQuery};
@@ -81,7 +81,6 @@ impl BestHolderSelector<'_> {
         let mut runs: Vec<_> = ties.iter().map(rate).collect();
         let mut by_attention = new_draw();
         by_attention.take_best(&mut runs, MatchRating::by_worth, &mut self.ties);
-        holders.extend(by_attention.holders());
 
         // What the holders may have that were not drawn.
         let attention = by_attention.cutoff().unwrap_or_default().worth;
@@ -109,6 +108,7 @@ impl BestHolderSelector<'_> {
             keys,
             reuse: ReuseLimits::of(source, plan, keys),
         };
+        let mut longest_common_state: f64 = 0.0;
         for layout in directory.layouts(model) {
             let Some(possible_hits) = lookup.possible_hits(layout, &remaining, scratch) else {
                 hit = hit.max(attention);
@@ -117,11 +117,18 @@ impl BestHolderSelector<'_> {
 
             let mut by_state = new_draw();
             let state = self.draw_by_state(&mut by_state, possible_hits);
-            holders.extend(by_state.holders());
+            holders.extend(by_state.holders().map(|drawn| drawn.holder));
+            longest_common_state = longest_common_state.max(state);
 
             let longest_tail = block_size.saturating_sub(layout.alignment(block_size));
             hit = hit.max(state.min(attention + self.weights.gpu * f64::from(longest_tail)));
         }
+
+        // Holders at the cutoff are needless if enough others have a state after as many blocks.
+        let needless_max = longest_common_state.min(attention);
+        let needed = by_attention.holders();
+        let needed = needed.filter(|drawn| drawn.rating.worth > needless_max);
+        holders.extend(needed.map(|drawn| drawn.holder));
 
         let bound = MatchRating::of(hit, attention);
         Some(HolderSample { holders, bound })
@@ -158,18 +165,25 @@ impl BestHolderSelector<'_> {
         let run = |(rating, holder)| (rating, TiedHolders::one(holder));
         let mut runs: Vec<_> = rated.into_iter().map(run).collect();
 
+        let index = named.content.index();
         let directory = named.content.directory();
-        let [by_worth, by_hit] = [MatchRating::by_worth, MatchRating::by_hit].map(|order| {
-            let index = named.content.index();
-            let mut draw = HolderDraw::new(self.query, self.rendering, index, &directory);
-            draw.take_best(&mut runs, order, &mut self.ties);
-            self.keep(&draw);
-            draw.cutoff().unwrap_or_default()
-        });
+        let mut by_worth = HolderDraw::new(self.query, self.rendering, index, &directory);
+        by_worth.take_best(&mut runs, MatchRating::by_worth, &mut self.ties);
+        self.keep(&by_worth);
+        let reached = by_worth.cutoff().unwrap_or_default();
 
+        let is_all_hit = |drawn: &DrawnHolder<'_>| drawn.rating.hit == drawn.rating.worth;
+        if by_worth.holders().all(is_all_hit) {
+            return reached;
+        }
+
+        runs.retain(|(rating, _)| rating.hit > 0.0);
+        let mut by_hit = HolderDraw::new(self.query, self.rendering, index, &directory);
+        by_hit.take_best(&mut runs, MatchRating::by_hit, &mut self.ties);
+        self.keep(&by_hit);
         MatchRating {
-            hit: by_hit.hit,
-            ..by_worth
+            hit: by_hit.cutoff().unwrap_or_default().hit,
+            ..reached
         }
     }
 
