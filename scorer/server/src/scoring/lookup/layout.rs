@@ -122,9 +122,7 @@ impl<'plan> LayoutLookup<'_, 'plan> {
         attention: &[Match],
         scratch: &'s mut Scratch,
     ) -> Option<impl Iterator<Item = (usize, Vec<TiedHolders>)> + use<'s>> {
-        let ends_every_hit =
-            |group: &&LayoutGroup| matches!(group.needs, GroupNeeds::State | GroupNeeds::Window(_));
-        let groups = layout.known_groups().filter(ends_every_hit);
+        let groups = layout.known_groups().filter(|group| ends_every_hit(group));
         let group = *groups.max_by_key(|group| group.needs)?;
         if !attention.iter().all(|full| self.applies(layout, full)) {
             return None;
@@ -303,6 +301,11 @@ pub(super) fn is_route_to_hybrid_engine(
     source != Source::Confirmed && (known.layout(model).is_some() || known.is_routed_only())
 }
 
+/// Whether every hit needs the group's block at its end. Chunked attention needs none where a chunk ends.
+fn ends_every_hit(group: &LayoutGroup) -> bool {
+    matches!(group.needs, GroupNeeds::State | GroupNeeds::Window(_))
+}
+
 fn reused_blocks(full: &Match, ends: &HashMap<Holder, usize>) -> usize {
     ends.get(&full.holder)
         .copied()
@@ -409,7 +412,16 @@ impl HitSearch<'_> {
                 let held = self.markers.held_before(group, length, needed);
                 if held.is_empty() {
                     // Most lengths fail like this, at a cost that does not grow with the holders.
-                    let shorter = by_length.entry(aligned(length - 1)).or_default();
+                    let waiting = by_length.last_key_value().map_or(0, |(length, _)| *length);
+                    let mut next = aligned(length - 1);
+                    while next > waiting
+                        && ends_every_hit(group)
+                        && self.markers.tied_before(group, next).is_empty()
+                    {
+                        next -= self.alignment;
+                    }
+
+                    let shorter = by_length.entry(next).or_default();
                     std::mem::swap(shorter, &mut holders);
                     shorter.append(&mut holders);
                 }
