@@ -266,8 +266,8 @@ impl CacheMissReason {
                 remedy: "An engine held these attention blocks, but continues only where it has also \
                     kept a state or a window. It keeps one when a second prompt branches off there, \
                     so it computes a shared prefix twice. With sliding windows, vLLM's \
-                    --prefix-cache-retention-interval None avoids that, and takes more cache. With \
-                    Mamba states it does not. If conversations miss too, their states are evicted: \
+                    --prefix-cache-retention-interval 1024 avoids most of it, at little cost. Mamba \
+                    models have no such setting. If conversations miss too, their states are evicted: \
                     give the engines more cache, or raise SGLang's --mamba-full-memory-ratio or \
                     --swa-full-tokens-ratio.",
             },
