@@ -1,11 +1,13 @@
-"""Counts the tokens that vLLM's own schedulers compute behind KVAtlas, with and without KV events."""
+"""Counts the tokens that vLLM's own schedulers compute behind KVAtlas, for each way of calling it."""
 
 import argparse
 import json
 import os
+import shlex
 import shutil
 import signal
 import sys
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from subprocess import CalledProcessError
@@ -13,11 +15,12 @@ from subprocess import CalledProcessError
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "record"))
 
-from cells import CONDITIONS, DEFAULT_CELLS, TRAFFIC, Cell
+from cells import CALLERS, CONDITIONS, DEFAULT_CELLS, TRAFFIC, Cell
 from install import REPOSITORY, Installation
 from release import Release
 from results import Plan
-from table import Row, table
+from sources import CLIENT, EXAMPLE, Schedulers
+from table import Row, caller_table, gateway_table
 
 VLLM_VERSION = "0.36.0"
 # Any slower, and `epp.speculation` would exceed its maximum.
@@ -31,13 +34,21 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python3 loadtest/outcome", description=__doc__, epilog=epilog)
 
     runs = parser.add_argument_group("what to run").add_argument
-    runs("cells", nargs="*", default=DEFAULT_CELLS, help="each as LAYOUT+TRAFFIC[+CONDITION...]")
+    runs("cells", nargs="*", default=list(DEFAULT_CELLS), help="each as LAYOUT+TRAFFIC[+CONDITION...]")
     runs("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     runs("--baseline", type=Path, help="another build, such as the last release, as a further reference")
     runs("--seeds", nargs="+", type=int, default=[1], metavar="SEED", help="the table has their means; default: 1")
     engine_help = """further arguments of vLLM, as in '{"prefix_cache_retention_interval": null}'"""
     runs("--engine-arguments", type=json_object, default={}, metavar="JSON", help=engine_help)
     runs("--again", action="store_true", help="replace the kept runs of KVAtlas in these cells")
+
+    ways = parser.add_argument_group("ways of calling, beside the gateway").add_argument
+    ways("--callers", nargs="*", choices=CALLERS, help="default: those of a default cell, and none with --scheduler")
+    ways("--example", type=Path, default=EXAMPLE, metavar="FILE", help="a variant of the example scheduler")
+    scheduler_help = "a reverse proxy. Placeholders: {port} {grpc} {http} {model} {engines} {slowdown}"
+    ways("--scheduler", type=command, metavar="COMMAND", help=scheduler_help)
+    only_help = "run only the callers, and their references events and load"
+    ways("--callers-only", action="store_true", help=only_help)
 
     cpu = parser.add_argument_group("CPU time").add_argument
     jobs = min(4, len(os.sched_getaffinity(0)))
@@ -57,8 +68,33 @@ def arguments() -> argparse.Namespace:
         cells = [Cell.named(name, args.engine_arguments) for name in args.cells]
     except ValueError as error:
         parser.error(str(error))
-    args.cells = list({cell.name: cell for cell in cells}.values())
+    args.cells = list({cell.name: replace(cell, callers=callers_of(cell, args)) for cell in cells}.values())
+
+    if args.callers_only and not any(cell.callers for cell in args.cells):
+        parser.error("--callers-only needs a cell with a caller")
+    if not args.example.is_file():
+        parser.error(f"no example at {args.example}")
     return args
+
+
+def callers_of(cell: Cell, args: argparse.Namespace) -> tuple[str, ...]:
+    if args.callers is None and not args.scheduler:
+        return tuple(DEFAULT_CELLS.get(cell.name, []))
+    return tuple(filter(cell.can_run, named_callers(args)))
+
+
+def named_callers(args: argparse.Namespace) -> list[str]:
+    named = [caller for caller in CALLERS if caller in (args.callers or [])]
+    return [*named, "scheduler"] if args.scheduler else named
+
+
+def command(text: str) -> str:
+    words = shlex.split(text)
+    if not words or not shutil.which(words[0]):
+        raise argparse.ArgumentTypeError(f"'{text}' does not begin with a program")
+    if "{port}" not in text:
+        raise argparse.ArgumentTypeError("the command needs {port}, on which the scheduler must listen")
+    return text
 
 
 def json_object(text: str) -> dict[str, object]:
@@ -82,18 +118,28 @@ def main() -> None:
         os.execve(installation.python, [str(installation.python), *sys.argv], environment)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
+    for caller in named_callers(args):
+        if left_out := [cell.name for cell in args.cells if caller not in cell.callers]:
+            print(f"The caller {caller} cannot run in {', '.join(left_out)}.", file=sys.stderr)
+    cells = [cell for cell in args.cells if cell.callers or not args.callers_only]
+
     baseline = args.baseline.resolve() if args.baseline else None
-    plan = Plan(release.folder / "outcome", args.kvatlas.resolve(), baseline, args.seeds, args.slowdowns)
+    schedulers = Schedulers(args.example.resolve(), args.scheduler or "")
+    root = release.folder / "outcome"
+    plan = Plan(root, args.kvatlas.resolve(), baseline, args.seeds, args.slowdowns, schedulers, args.callers_only)
     if args.again:
-        discard_runs(plan, args.cells)
+        discard_runs(plan, cells)
     try:
-        complete(plan, args.cells, args.jobs)
+        complete(plan, cells, args.jobs)
     except KeyboardInterrupt:
         sys.exit("Interrupted. The finished runs are kept.")
 
-    rows = [Row(plan, cell) for cell in args.cells]
-    print(table(rows, bool(baseline)), "", *(flaw for row in rows for flaw in row.flaws), sep="\n")
-    sys.exit(0 if all(row.verdict == "ok" for row in rows) else 1)
+    rows = [Row(plan, cell) for cell in cells]
+    if not plan.callers_only:
+        print(gateway_table(rows, bool(baseline)), end="\n\n")
+    print(caller_table(rows), end="\n\n")
+    print(*(flaw for row in rows for flaws in row.flaws.values() for flaw in flaws), sep="\n")
+    sys.exit(0 if all(row.is_ok for row in rows) else 1)
 
 
 def discard_runs(plan: Plan, cells: list[Cell]) -> None:
@@ -109,6 +155,7 @@ def complete(plan: Plan, cells: list[Cell], jobs: int) -> None:
     if not due:
         return
 
+    sys.path.insert(1, str(CLIENT))
     from absent_gpu import pretend_gpu
 
     pretend_gpu()

@@ -15,6 +15,7 @@ from recordings import Json
 
 # A header has the reply, so that routers do not find it in the body.
 REPLY_HEADER = "x-scripted-reply"
+RANK_HEADER = "x-data-parallel-rank"
 END_OF_STREAM = b"data: [DONE]\n\n"
 
 
@@ -43,7 +44,7 @@ class ApiServer:
         """Only the first and the last token get a chunk, which saves CPU time."""
         prompt = render((await request.json())["messages"])
         reply = encode(json.loads(request.headers[REPLY_HEADER]))
-        named_rank = request.headers.get("x-data-parallel-rank")
+        named_rank = request.headers.get(RANK_HEADER)
         rank = self._ranks[int(named_rank)] if named_rank else self._balancer.choose()
         generation = rank.generate(prompt, reply)
 

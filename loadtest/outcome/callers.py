@@ -1,6 +1,7 @@
 """The ways in which a request reaches an engine."""
 
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from random import Random
@@ -15,8 +16,11 @@ from play_layout import MODEL
 from processes import Failure
 from prompts import encode, render
 from ranks import LeastLoaded, Rank
+from recordings import Json
 
 SECOND_SCHEDULER_SHARE = 0.5
+# Threads for blocking calls to KVAtlas. No traffic has so many requests that one waits for a thread.
+CALLS_AT_ONCE = 256
 
 
 class Caller(Protocol):
@@ -24,7 +28,36 @@ class Caller(Protocol):
         """Waits for the whole response, and returns the time of its first token. Raises `Failure` without one."""
 
 
-class ThroughGateways:
+@dataclass
+class Pool:
+    """The engines that callers may choose, each as `ip:port`. The list is replaced when engines join."""
+
+    engines: list[str]
+    ranks_per_engine: int
+
+    @property
+    def rank_names(self) -> list[str]:
+        if self.ranks_per_engine == 1:
+            return list(self.engines)
+        return [f"{engine}#{rank}" for engine in self.engines for rank in range(self.ranks_per_engine)]
+
+
+@dataclass(frozen=True)
+class Response:
+    first_token_at: float
+    stream: bytes
+
+    @property
+    def usage(self) -> Json:
+        last_chunk = self.stream.removesuffix(END_OF_STREAM).rpartition(b"data: ")[2]
+        return json.loads(last_chunk)["usage"]
+
+    @property
+    def cached_tokens(self) -> int:
+        return int(self.usage["prompt_tokens_details"]["cached_tokens"])
+
+
+class ThroughProxies:
     """A load balancer without session affinity. `addresses` changes while gateways restart."""
 
     def __init__(self, session: ClientSession, addresses: list[str]) -> None:
@@ -33,15 +66,30 @@ class ThroughGateways:
         self._numbers = count()
 
     async def send(self, chat: Chat) -> float:
-        return await send_over_http(self._session, self._addresses[next(self._numbers) % len(self._addresses)], chat)
+        address = self._addresses[next(self._numbers) % len(self._addresses)]
+        response = await send_over_http(self._session, address, chat, {})
+        return response.first_token_at
 
 
-class ByLoad:
-    def __init__(self, ranks: list[Rank]) -> None:
-        self._balancer = LeastLoaded(ranks)
+class Copies:
+    """All requests of a document, conversation or burst reach the same copy of a caller."""
+
+    def __init__(self, copies: Sequence[Caller]) -> None:
+        self._copies = copies
+        self.requests = [0] * len(copies)
 
     async def send(self, chat: Chat) -> float:
-        return await send_to_rank(self._balancer.choose(), chat)
+        index = chat.prefix % len(self._copies)
+        self.requests[index] += 1
+        return await self._copies[index].send(chat)
+
+
+@dataclass(frozen=True)
+class ByLoad:
+    balancer: LeastLoaded
+
+    async def send(self, chat: Chat) -> float:
+        return await send_to_rank(self.balancer.choose(), chat)
 
 
 @dataclass(frozen=True)
@@ -74,11 +122,15 @@ async def send_to_rank(rank: Rank, chat: Chat) -> float:
     return first_token_at
 
 
-async def send_over_http(session: ClientSession, address: str, chat: Chat) -> float:
+def body_of(chat: Chat) -> Json:
+    return {"model": MODEL, "messages": list(chat.messages), "stream": True, "stream_options": {"include_usage": True}}
+
+
+async def send_over_http(session: ClientSession, address: str, chat: Chat, headers: Mapping[str, str]) -> Response:
     url = f"http://{address}/v1/chat/completions"
-    body = {"model": MODEL, "messages": chat.messages, "stream": True, "stream_options": {"include_usage": True}}
+    headers = {**headers, REPLY_HEADER: json.dumps(chat.reply)}
     try:
-        async with session.post(url, json=body, headers={REPLY_HEADER: json.dumps(chat.reply)}) as response:
+        async with session.post(url, json=body_of(chat), headers=headers) as response:
             stream = await response.content.readany()
             first_token_at = now()
             stream += await response.content.read()
@@ -87,4 +139,4 @@ async def send_over_http(session: ClientSession, address: str, chat: Chat) -> fl
 
     if response.status != 200 or not stream.endswith(END_OF_STREAM):
         raise Failure(f"{address} answered {response.status}: {stream[-300:].decode(errors='replace')}")
-    return first_token_at
+    return Response(first_token_at, stream)

@@ -6,23 +6,30 @@ from layouts import MODELS
 from recordings import Json
 
 TRAFFIC = ["documents", "chats", "retrieval", "reasoning", "agents", "bursts", "rising"]
-CONDITIONS = ["overflow", "warm", "ranks", "cpu-tier", "second-scheduler", "restarts"]
+CONDITIONS = ["overflow", "warm", "ranks", "cpu-tier", "second-scheduler", "restarts", "joining", "two-copies"]
+# The ways of calling KVAtlas beside its gateway. `--scheduler` adds the caller `scheduler`.
+CALLERS = ["example", "pick", "envoy"]
+# With `joining`, the traffic begins at so many ranks.
+FIRST_RANKS = 2
 
-DEFAULT_CELLS = [
-    "gpt-oss+documents",
-    "qwen3.5+documents",
-    "gpt-oss+retrieval",
-    "qwen3.5+retrieval",
-    "qwen3.5+reasoning+overflow",
-    "deepseek-v4+agents+ranks",
-    "gpt-oss+documents+cpu-tier",
-    "qwen3.5+bursts",
-    "qwen3+rising",
-    "qwen3+chats+warm+second-scheduler",
-    "gpt-oss+chats+second-scheduler",
-    "qwen3+chats+restarts",
-    "qwen3.5+chats+restarts",
-]
+# With the callers that run in each.
+DEFAULT_CELLS = {
+    "gpt-oss+documents": [],
+    "qwen3.5+documents": CALLERS,
+    "gpt-oss+retrieval": ["example"],
+    "qwen3.5+retrieval": [],
+    "qwen3.5+reasoning+overflow": [],
+    "qwen3+agents": ["example"],
+    "deepseek-v4+agents+ranks": [],
+    "gpt-oss+documents+cpu-tier": [],
+    "qwen3.5+bursts+two-copies": CALLERS,
+    "qwen3+rising": ["example"],
+    "qwen3+rising+joining": ["example"],
+    "qwen3+chats+warm+second-scheduler": [],
+    "gpt-oss+chats+second-scheduler": [],
+    "qwen3+chats+restarts": [],
+    "qwen3.5+chats+restarts": [],
+}
 
 
 @dataclass(frozen=True)
@@ -32,6 +39,7 @@ class Cell:
     conditions: tuple[str, ...]
     # Further engine arguments of vLLM.
     arguments: Json = field(default_factory=dict)
+    callers: tuple[str, ...] = ()
 
     @staticmethod
     def named(name: str, arguments: Json) -> "Cell":
@@ -41,6 +49,12 @@ class Cell:
         for part, known in [(layout, list(MODELS)), (traffic, TRAFFIC), *((one, CONDITIONS) for one in conditions)]:
             if part not in known:
                 raise ValueError(f"'{part}' in the cell {name} is not one of {', '.join(known)}")
+
+        if "joining" in conditions:
+            if traffic in ("documents", "bursts"):
+                raise ValueError(f"'joining' in the cell {name} needs traffic with a shared system prompt")
+            if conflicts := sorted({"warm", "second-scheduler", "restarts"}.intersection(conditions)):
+                raise ValueError(f"'joining' in the cell {name} cannot be combined with '{conflicts[0]}'")
         return Cell(layout, traffic, tuple(one for one in CONDITIONS if one in conditions), arguments)
 
     @property
@@ -48,9 +62,13 @@ class Cell:
         return "+".join([self.layout, self.traffic, *self.conditions])
 
     @property
-    def has_hot_prefix(self) -> bool:
-        """Such a prefix is too much for one engine, so pinning is no reference."""
-        return self.traffic == "rising"
+    def can_pin(self) -> bool:
+        """The prefix of `rising` is too hot for one engine, and an engine that joins would get no prefix."""
+        return self.traffic != "rising" and not self.has("joining")
+
+    def can_run(self, caller: str) -> bool:
+        """Callers have a single process of KVAtlas, and an outside scheduler gets its engines only at its start."""
+        return not self.has("restarts") and not (caller == "scheduler" and self.has("joining"))
 
     def has(self, condition: str) -> bool:
         assert condition in CONDITIONS, condition

@@ -133,6 +133,10 @@ CLIENTS: dict[str, tuple[Callable[[Client], Awaitable[None]], int]] = {
 }
 
 
+def system_prompts(traffic: str) -> list[Message]:
+    return [LONG_SYSTEM_PROMPT] if traffic == "rising" else SYSTEM_PROMPTS
+
+
 async def send_traffic(traffic: str, seed: int, send: Callable[[Chat], Awaitable[None]]) -> None:
     behave, count = CLIENTS[traffic]
     await asyncio.gather(*(behave(Client(number, Random(f"{seed} {number}"), send)) for number in range(count)))

@@ -1,12 +1,14 @@
-"""KVAtlas's processes for one run: a single gateway, or two gateways and scorers on the replicated store."""
+"""KVAtlas's processes for one run: one gateway, `kvatlas standalone`, or two gateways on the replicated store."""
 
 import asyncio
 import json
 import os
 import shutil
 import signal
+import subprocess
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -17,11 +19,12 @@ from play_layout import MODEL, model_flag
 from processes import Failure, FreePorts, Server, ask, call
 from prompts import CHAT_TEMPLATE, END_OF_REASONING, message, render
 from recordings import Json
-from results import Run
+from results import Predictions, Run
 from vllm_engine import model_config
 
 PATIENCE_POLLS = 400
 POLL_SECONDS = 0.25
+DECISIONS_PATH = "/v1/decisions?limit=1000"
 
 
 class Gateways:
@@ -32,21 +35,30 @@ class Gateways:
         self.addresses: list[str] = []
         # When each restart ended.
         self.restarted_at: list[float] = []
+        # On a loopback address of its own, no other run or connection takes the port of a process that restarts.
+        self.ports = FreePorts(str(IPv4Address("127.64.0.0") + os.getpid()))
+        # Where a single process listens.
+        self.grpc = self.ports.take()
+        self.ext_proc = self.ports.take()
 
         self._run = run
         self._engines = engines
-        # On a loopback address of its own, no other run or connection takes the port of a process that restarts.
-        self._ports = FreePorts(str(IPv4Address("127.64.0.0") + os.getpid()))
         self._model = write_model(run.folder / "model", run.cell.layout)
         self._settings = {"epp.endpoints": engines, **slowed_settings(run.slowdown)}
 
         self._servers: list[Server] = []
         self._scorers: list[Server] = []
+        # `kvatlas standalone` counts as a gateway, since it has the pool and the decisions.
         self._gateways: list[Server] = []
         if run.cell.has("restarts"):
             self._plan_replicated()
         else:
             self._plan_single()
+
+    @property
+    def url(self) -> str:
+        """Of the first scorer."""
+        return f"http://{self._scorers[0].address}"
 
     async def start(self, indexed_ranks: int) -> None:
         await start_servers(self._servers)
@@ -54,6 +66,14 @@ class Gateways:
         await wait_until("the engines in the index", lambda: len(self.trusts()) >= indexed_ranks)
         for scorer in self._scorers:
             await asyncio.to_thread(check_template, scorer)
+
+    async def add_engines(self, engines: list[str]) -> None:
+        """Returns when the single process has them as `up`."""
+        self._engines = [*self._engines, *engines]
+        commands = [[str(self._run.kvatlas), "pool", "add", engine, "--http", self.url] for engine in engines]
+        run = partial(subprocess.run, check=True, stdout=subprocess.DEVNULL)
+        await asyncio.gather(*(asyncio.to_thread(run, command) for command in commands))
+        await wait_until("the engines that join", self._are_engines_up)
 
     async def restart_in_turn(self) -> None:
         """A rolling update. Each gateway drains together with a scorer, and both lose their files as pods do."""
@@ -69,11 +89,20 @@ class Gateways:
         rows = ask(self._scorers[0].address, "/v1/endpoints").get("endpoints", [])
         return [row["trust"] for row in rows if row["trust"] != "estimated"]
 
+    def count_predictions(self, predictions: Predictions) -> None:
+        """Those of the gateways' decisions, without the ones that a restart has lost."""
+        for gateway in self._gateways:
+            for decision in ask(gateway.address, DECISIONS_PATH)["decisions"]:
+                result = decision["result"] or {}
+                predicted, cached = result.get("predicted_tokens"), result.get("cached_tokens")
+                if predicted is not None and cached is not None:
+                    predictions.count(predicted, cached)
+
     def save_views(self) -> None:
         views = [(server, "/metrics", "metrics.txt") for server in self._servers]
         views += [(scorer, "/v1/endpoints", "endpoints.json") for scorer in self._scorers]
         views += [(scorer, "/v1/savings", "savings.json") for scorer in self._scorers]
-        views += [(gateway, "/v1/decisions?limit=1000", "decisions.json") for gateway in self._gateways]
+        views += [(gateway, DECISIONS_PATH, "decisions.json") for gateway in self._gateways]
         for server, path, file in views:
             (self._run.folder / f"{server.name}-{file}").write_text(call(server.address, path)[1])
 
@@ -83,7 +112,7 @@ class Gateways:
             shutil.rmtree(server.environment["TMPDIR"], ignore_errors=True)
 
     def _plan_single(self) -> None:
-        take = self._ports.take
+        take = self.ports.take
         self._settings |= {
             "store.backend": "embedded",
             "store.addresses": [],
@@ -91,11 +120,17 @@ class Gateways:
             "store.bootstrap": False,
             "epp.scorers": [],
         }
-        self._add_gateway(1, f"--grpc={take()}", f"--bind=tcp://{take()}", self._model)
+
+        flags = [f"--grpc={self.grpc}", f"--bind=tcp://{take()}", self._model]
+        if self._run.has_caller:
+            flags += [f"--ext-proc={self.ext_proc}", f"--health={take()}"]
+            self._gateways.append(self._add("standalone", 1, *flags))
+        else:
+            self._add_gateway(1, *flags)
         self._scorers = self._gateways
 
     def _plan_replicated(self) -> None:
-        take = self._ports.take
+        take = self.ports.take
         nodes = {number: take() for number in (1, 2, 3)}
         scorers = [take(), take()]
         self._settings |= {"store.addresses": [*nodes.values()], "store.peers": nodes, "epp.scorers": scorers}
@@ -109,13 +144,13 @@ class Gateways:
             self._add_gateway(number)
 
     def _add_gateway(self, number: int, *flags: str) -> None:
-        address = self._ports.take()
+        address = self.ports.take()
         self.addresses.append(address)
         self._gateways.append(self._add("gateway", number, f"--listen={address}", *flags))
 
     def _add(self, role: str, number: int, *flags: str) -> Server:
         deployment = Deployment(self._run.kvatlas, self._run.folder, self._settings, {})
-        server = replace(deployment.server(role, number, self._ports.take(), flags), has_own_session=False)
+        server = replace(deployment.server(role, number, self.ports.take(), flags), has_own_session=False)
         self._servers.append(server)
         return server
 

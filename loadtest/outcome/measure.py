@@ -5,6 +5,7 @@ import gc
 import os
 import shutil
 import signal
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from random import Random
 from statistics import fmean
@@ -12,20 +13,26 @@ from statistics import fmean
 from aiohttp import ClientSession, TCPConnector
 
 from api_server import ApiServer
-from callers import ByLoad, Caller, Pinned, ThroughGateways, TwoSchedulers, send_to_rank
-from clients import SYSTEM_PROMPTS, Chat, send_traffic
+from callers import ByLoad, Caller, Copies, Pinned, Pool, ThroughProxies, TwoSchedulers, send_to_rank
+from cells import FIRST_RANKS
+from clients import SYSTEM_PROMPTS, Chat, send_traffic, system_prompts
 from clock import EventLoop, LagMeter, SlowedClock, VirtualClock, now
 from cores import Core
+from example import start_examples
 from gateways import Gateways
+from picks import ThroughPick
 from processes import Failure
 from prompts import message, text
-from ranks import Rank
-from results import Result, Run, Work
+from proxies import Proxy, start_envoy, start_scheduler
+from ranks import LeastLoaded, Rank
+from results import Join, Result, Run, Work
 
 # KVAtlas reads the engines' models and versions at this interval.
 SETTLE_SECONDS = 2
 # By then every chat has begun.
 FIRST_RESTART_SECONDS = 12
+# With `joining`. By then `rising` has half of its highest rate.
+JOIN_SECONDS = 15
 
 
 def measure(run: Run, cores: list[Core]) -> Result:
@@ -47,10 +54,16 @@ class Measurement:
         self._run = run
         self._result = Result(cache_blocks=sum(core.cache_config.num_gpu_blocks for core in cores))
         self._sent_at: list[float] = []
+        self._proxies: list[Proxy] = []
 
         size = 2 if run.cell.has("ranks") else 1
         self._ranks = [Rank(core, index % size, run.has_events, run.slowdown) for index, core in enumerate(cores)]
         self._engines = [self._ranks[first : first + size] for first in range(0, len(cores), size)]
+        self._ranks_per_engine = size
+
+        first_count = FIRST_RANKS if run.cell.has("joining") else len(cores)
+        self._first_ranks = self._ranks[:first_count]
+        self._joining_ranks = self._ranks[first_count:]
 
     async def take(self) -> Result:
         async with asyncio.TaskGroup() as group:
@@ -59,11 +72,11 @@ class Measurement:
 
             match self._run.routing:
                 case "load":
-                    await self._send_traffic(ByLoad(self._ranks))
+                    await self._send_by_load()
                 case "pinned":
                     await self._send_traffic(Pinned(self._ranks))
                 case _:
-                    await self._send_through_gateways()
+                    await self._send_through_kvatlas()
 
             for task in stepping:
                 task.cancel()
@@ -72,8 +85,12 @@ class Measurement:
     async def _prepare(self, rank: Rank, random: Random) -> None:
         """A cold rank serves one unrelated prompt, whose events show that KVAtlas has subscribed."""
         is_warm = self._run.cell.has("warm")
+        held_prompts = SYSTEM_PROMPTS if is_warm else []
+        if self._joining_ranks and rank in self._first_ranks:
+            held_prompts = system_prompts(self._run.cell.traffic)
+
         # A hybrid model can reuse a system prompt only after its second use.
-        beginnings = [[system] for system in SYSTEM_PROMPTS * 2] if is_warm else [[]]
+        beginnings = [[system] for system in held_prompts * 2] or [[]]
         for beginning in beginnings:
             await send_to_rank(rank, Chat(0, [*beginning, message("user", text(random, 700, 900))], text(random, 1, 1)))
 
@@ -81,28 +98,82 @@ class Measurement:
             rank.expire_replay()
         rank.work = Work()
 
-    async def _send_through_gateways(self) -> None:
-        result = self._result
+    async def _send_by_load(self) -> None:
+        balancer = LeastLoaded(self._first_ranks)
+
+        async def add_ranks() -> None:
+            balancer.add(self._joining_ranks)
+
+        await asyncio.gather(self._send_traffic(ByLoad(balancer)), self._join(add_ranks))
+
+    async def _send_through_kvatlas(self) -> None:
+        run, result = self._run, self._result
         async with AsyncExitStack() as stack:
             engines = [await stack.enter_async_context(ApiServer(ranks).serving()) for ranks in self._engines]
             session = await stack.enter_async_context(ClientSession(connector=TCPConnector(limit=0, force_close=True)))
-            gateways = Gateways(self._run, engines)
-            stack.callback(gateways.stop)
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, abort, gateways)
+            pool = Pool(engines[: len(self._first_ranks) // self._ranks_per_engine], self._ranks_per_engine)
+            gateways = Gateways(run, pool.engines)
+            stack.callback(self._stop, gateways)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._abort, gateways)
 
-            await gateways.start(len(self._ranks) if self._run.has_events else 0)
+            await gateways.start(len(self._first_ranks) if run.has_events else 0)
+            copies = Copies(await self._start_callers(gateways, session, pool))
             await asyncio.sleep(SETTLE_SECONDS)
             result.trusts_at_start = await asyncio.to_thread(gateways.trusts)
 
+            async def add_engines() -> None:
+                # A caller that had the engines before the gateway does would have an advantage.
+                await gateways.add_engines(engines[len(pool.engines) :])
+                pool.engines = engines
+
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._send_traffic(ThroughGateways(session, gateways.addresses)))
-                if self._run.cell.has("restarts"):
+                group.create_task(self._send_traffic(copies))
+                group.create_task(self._join(add_engines))
+                if run.cell.has("restarts"):
                     await asyncio.sleep(FIRST_RESTART_SECONDS)
                     await gateways.restart_in_turn()
 
+            result.requests_by_copy = copies.requests
             result.requests_after_restarts = [sum(at > end for at in self._sent_at) for end in gateways.restarted_at]
             result.trusts_at_end = await asyncio.to_thread(gateways.trusts)
+
+            # The other callers count the predictions that they get.
+            if run.routing in ("events", "envoy"):
+                # The last decisions get their results after their responses have ended.
+                await asyncio.sleep(SETTLE_SECONDS)
+                await asyncio.to_thread(gateways.count_predictions, result.predictions)
             await asyncio.to_thread(gateways.save_views)
+
+    async def _start_callers(self, gateways: Gateways, session: ClientSession, pool: Pool) -> Sequence[Caller]:
+        """Returns the copies of the run's caller."""
+        run = self._run
+        numbers = range(1, run.copies + 1)
+        match run.routing:
+            case "example":
+                return start_examples(run, gateways.url, session, pool, self._result)
+            case "pick":
+                return [ThroughPick(gateways.url, session, pool, self._result) for _ in numbers]
+            case "envoy":
+                self._proxies.extend(start_envoy(run, number, gateways) for number in numbers)
+            case "scheduler":
+                self._proxies.extend(start_scheduler(run, number, gateways, pool) for number in numbers)
+            case _:
+                return [ThroughProxies(session, gateways.addresses)]
+
+        for proxy in self._proxies:
+            await proxy.wait_until_listening()
+        return [ThroughProxies(session, [proxy.address]) for proxy in self._proxies]
+
+    async def _join(self, add_engines: Callable[[], Awaitable[None]]) -> None:
+        if not self._joining_ranks:
+            return
+        await asyncio.sleep(JOIN_SECONDS)
+
+        began_at = now()
+        requests_before = len(self._sent_at)
+        premature_requests = sum(rank.work.requests for rank in self._joining_ranks)
+        await add_engines()
+        self._result.join = Join(requests_before, premature_requests, now() - began_at)
 
     async def _send_traffic(self, caller: Caller) -> None:
         result = self._result
@@ -136,7 +207,11 @@ class Measurement:
         result.mean_lag_seconds = lag.mean_seconds
         result.longest_lag_seconds = lag.longest_seconds
 
+    def _stop(self, gateways: Gateways) -> None:
+        for proxy in self._proxies:
+            proxy.stop()
+        gateways.stop()
 
-def abort(gateways: Gateways) -> None:
-    gateways.stop()
-    os._exit(1)
+    def _abort(self, gateways: Gateways) -> None:
+        self._stop(gateways)
+        os._exit(1)

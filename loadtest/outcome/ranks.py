@@ -135,6 +135,8 @@ class Rank:
         generation.cached_tokens = prefill.num_cached_tokens
         generation.has_begun.set()
 
+        if not self.work.requests:
+            self.work.first_cached_tokens = prefill.num_cached_tokens
         self.work.requests += 1
         self.work.prompt_tokens += generation.prompt_tokens
         self.work.cached_tokens += prefill.num_cached_tokens
@@ -161,6 +163,9 @@ class LeastLoaded:
 
     def __init__(self, ranks: list[Rank]) -> None:
         self._ranks = list(ranks)
+
+    def add(self, ranks: list[Rank]) -> None:
+        self._ranks += ranks
 
     def choose(self) -> Rank:
         self._ranks.append(self._ranks.pop(0))

@@ -1,21 +1,17 @@
 """The runs of a cell, and their results on disk. A folder's name covers all that its result depends on."""
 
-import hashlib
 import json
 from dataclasses import asdict, dataclass, field
-from functools import cache
+from functools import partial
 from pathlib import Path
 
 from cells import Cell
 from recordings import read_lines, write_lines
+from sources import Schedulers, caller_digest, digest, file_digest, measuring_code
 
 # A response takes about two seconds, and is compared to within 5 %.
 MEAN_LAG_SECONDS_MAX = 0.02
 LAG_SECONDS_MAX = 1.0
-
-# A change to one of these files makes the kept results obsolete.
-MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/gateways
-    outcome/measure outcome/prompts outcome/ranks record/layouts record/vllm_engine record/vllm_worker""".split()
 
 
 @dataclass
@@ -28,6 +24,31 @@ class Work:
     computed_tokens: int = 0
     tier_hit_tokens: int = 0
     evicted_blocks: int = 0
+    # Of the rank's first request.
+    first_cached_tokens: int = 0
+
+
+@dataclass
+class Predictions:
+    """Requests, by how the predicted hit at their rank compares with the tokens that the rank reused."""
+
+    exact: int = 0
+    too_high: int = 0
+    too_low: int = 0
+
+    def count(self, predicted_tokens: int, cached_tokens: int) -> None:
+        self.exact += predicted_tokens == cached_tokens
+        self.too_high += predicted_tokens > cached_tokens
+        self.too_low += predicted_tokens < cached_tokens
+
+
+@dataclass
+class Join:
+    requests_before: int
+    # Those of them that reached an engine before it had joined.
+    premature_requests: int
+    # Until the routing could choose the new engines.
+    delay_seconds: float
 
 
 @dataclass
@@ -40,6 +61,11 @@ class Result:
     second_scheduler_requests: int = 0
     # For each restart, the requests that were sent after its end.
     requests_after_restarts: list[int] = field(default_factory=list)
+    requests_by_copy: list[int] = field(default_factory=list)
+    join: Join | None = None
+    predictions: Predictions = field(default_factory=Predictions)
+    # The example logs one for each failed call of `Score`.
+    warnings: list[str] = field(default_factory=list)
     trusts_at_start: list[str] = field(default_factory=list)
     trusts_at_end: list[str] = field(default_factory=list)
     ttft_seconds: float = 0
@@ -59,29 +85,42 @@ class Result:
 @dataclass(frozen=True)
 class Run:
     root: Path
+    schedulers: Schedulers
     cell: Cell
     seed: int
-    # `events` or `no-events` with a program, and `load` or `pinned` without.
+    # `events`, `no-events` or a caller with a program, and `load` or `pinned` without.
     routing: str
     kvatlas: Path | None = None
     slowdown: int = 1
 
     @property
     def has_events(self) -> bool:
-        return self.routing == "events"
+        return self.routing == "events" or self.has_caller
+
+    @property
+    def has_caller(self) -> bool:
+        return self.routing in self.cell.callers
+
+    @property
+    def copies(self) -> int:
+        """Of the caller."""
+        return 2 if self.cell.has("two-copies") else 1
 
     @property
     def folder(self) -> Path:
-        code = [file_digest(Path(__file__).parents[1] / f"{name}.py") for name in MEASURING_CODE]
-        method = digest(json.dumps([code, self.cell.arguments], sort_keys=True).encode())
+        method = digest(json.dumps([measuring_code(), self.cell.arguments], sort_keys=True).encode())
+        caller = f"-{caller_digest(self.routing, self.schedulers)}" if self.has_caller else ""
         program = f"-{file_digest(self.kvatlas)}-slowdown-{self.slowdown}" if self.kvatlas else ""
-        return self.root / method / self.cell.name / f"seed-{self.seed}" / f"{self.routing}{program}"
+        return self.root / method / self.cell.name / f"seed-{self.seed}" / f"{self.routing}{caller}{program}"
 
     def result(self) -> Result | None:
         if not self._file.exists():
             return None
         fields = read_lines(self._file)[0]
-        return Result(**fields | {"ranks": [Work(**rank) for rank in fields["ranks"]]})
+        fields["ranks"] = [Work(**rank) for rank in fields["ranks"]]
+        fields["predictions"] = Predictions(**fields["predictions"])
+        fields["join"] = Join(**fields["join"]) if fields["join"] else None
+        return Result(**fields)
 
     def save(self, result: Result) -> None:
         write_lines(self._file, [asdict(result)])
@@ -98,6 +137,9 @@ class Plan:
     baseline: Path | None
     seeds: list[int]
     slowdowns: list[int]
+    schedulers: Schedulers
+    # Leaves out the references that only the gateway is held against.
+    callers_only: bool
 
     def runs(self, cell: Cell, seed: int) -> dict[str, Run]:
         """By the table's column. All share the first slowdown at which none has lagged, or else the last."""
@@ -108,24 +150,20 @@ class Plan:
         return runs
 
     def runs_at(self, cell: Cell, seed: int, slowdown: int) -> dict[str, Run]:
-        runs = {name: Run(self.root, cell, seed, name, self.kvatlas, slowdown) for name in ("events", "no-events")}
-        runs["load"] = Run(self.root, cell, seed, "load")
-        if not cell.has_hot_prefix:
-            runs["pinned"] = Run(self.root, cell, seed, "pinned")
+        run = partial(Run, self.root, self.schedulers, cell, seed)
+        runs = {name: run(name, self.kvatlas, slowdown) for name in ("events", *cell.callers)}
+        runs["load"] = run("load")
+        if self.callers_only:
+            return runs
+
+        runs["no-events"] = run("no-events", self.kvatlas, slowdown)
+        if cell.can_pin:
+            runs["pinned"] = run("pinned")
         if self.baseline:
-            runs["baseline"] = Run(self.root, cell, seed, "events", self.baseline, slowdown)
+            runs["baseline"] = run("events", self.baseline, slowdown)
         return runs
 
     def due(self, cell: Cell, seed: int) -> list[Run]:
         # A baseline that equals the program shares its run.
         by_folder = {run.folder: run for run in self.runs(cell, seed).values()}
         return [run for run in by_folder.values() if not run.result()]
-
-
-@cache
-def file_digest(file: Path) -> str:
-    return digest(file.read_bytes())
-
-
-def digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:8]

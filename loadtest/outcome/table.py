@@ -1,16 +1,18 @@
-"""Holds each cell's means against their limits, and makes the table."""
+"""Holds each cell's means against their limits, and makes the tables."""
 
 from collections.abc import Iterator
 from statistics import fmean
 
 from cells import Cell
-from results import Plan
+from results import Plan, Predictions
 from validity import flaws
 
 # The most that a run with events may cost, as a multiple of a reference.
 NO_WORSE = 1.05
 NEAR_PINNED = 1.10
 CLEAR_GAIN = 0.9
+# The most that a caller may cost, as a multiple of the gateway.
+NEAR_GATEWAY = 1.10
 
 
 class Row:
@@ -18,31 +20,59 @@ class Row:
         self.cell = cell
         by_seed = [plan.runs(cell, seed) for seed in plan.seeds]
         self.slowdown = max(runs["events"].slowdown for runs in by_seed)
-        self.flaws = [f"{run.folder}: {flaw}" for runs in by_seed for run in runs.values() for flaw in flaws(run)]
 
-        # By column. The mean of some seeds could not be compared with the other columns, and is left out.
+        # All by column. The mean of some seeds could not be compared with the other columns, and is left out.
+        self.flaws: dict[str, list[str]] = {}
         self.tokens: dict[str, float] = {}
         self.seconds: dict[str, float] = {}
+        self.predictions: dict[str, list[Predictions]] = {}
         for column in by_seed[0]:
-            results = [result for runs in by_seed if (result := runs[column].result())]
-            if len(results) == len(by_seed):
+            runs = [one_seed[column] for one_seed in by_seed]
+            self.flaws[column] = [f"{run.folder}: {flaw}" for run in runs for flaw in flaws(run)]
+
+            results = [result for run in runs if (result := run.result())]
+            if len(results) == len(runs):
                 self.tokens[column] = fmean(result.computed_tokens for result in results)
                 self.seconds[column] = fmean(result.response_seconds for result in results)
+                self.predictions[column] = [result.predictions for result in results]
 
     @property
-    def verdict(self) -> str:
-        if self.flaws:
+    def is_ok(self) -> bool:
+        return all(self.verdict(routing) == "ok" for routing in ("events", *self.cell.callers))
+
+    def verdict(self, routing: str) -> str:
+        """Of `events` or a caller. A caller's flaws do not count against another routing."""
+        if routing == "events":
+            columns = [column for column in self.flaws if column not in self.cell.callers]
+            missed_limits = self._missed_by_gateway()
+        else:
+            columns = [routing, "events", "load"]
+            missed_limits = self._missed_by_caller(routing)
+
+        if any(self.flaws[column] for column in columns):
             return "INVALID"
-        missed = ", ".join(self._missed_limits())
+        missed = ", ".join(missed_limits)
         return f"FAILED: {missed}" if missed else "ok"
 
-    def _missed_limits(self) -> Iterator[str]:
+    def _missed_by_caller(self, caller: str) -> Iterator[str]:
+        if self.tokens[caller] > NEAR_GATEWAY * self.tokens["events"]:
+            yield f"tokens > {NEAR_GATEWAY:.2f}"
+        if self.seconds[caller] > NEAR_GATEWAY * self.seconds["events"]:
+            yield f"time > {NEAR_GATEWAY:.2f}"
+        if self.seconds[caller] > NO_WORSE * self.seconds["load"]:
+            yield f"time by load > {NO_WORSE:.2f}"
+
+    def _missed_by_gateway(self) -> Iterator[str]:
+        # With `--callers-only`, the gateway is a mere reference.
+        if "no-events" not in self.tokens:
+            return
+
         # Only events show what another scheduler has cached. Estimates survive restarts, because the store has them.
         has_second_scheduler = self.cell.has("second-scheduler")
         limits = {"no-events": CLEAR_GAIN if has_second_scheduler else NO_WORSE}
 
         should_match_pinning = self.cell.traffic in ("documents", "retrieval") or self.cell.has("restarts")
-        if should_match_pinning and not has_second_scheduler and not self.cell.has_hot_prefix:
+        if should_match_pinning and not has_second_scheduler and self.cell.can_pin:
             limits["pinned"] = NEAR_PINNED
         if "baseline" in self.tokens:
             limits["baseline"] = NO_WORSE
@@ -54,8 +84,7 @@ class Row:
             yield f"time > {NO_WORSE:.2f}"
 
 
-def table(rows: list[Row], has_baseline: bool) -> str:
-    """In Markdown."""
+def gateway_table(rows: list[Row], has_baseline: bool) -> str:
     columns = ["events", "no-events", "load", "pinned", *(["baseline"] if has_baseline else [])]
     timed_columns = ["events", "no-events", "load"]
 
@@ -64,12 +93,48 @@ def table(rows: list[Row], has_baseline: bool) -> str:
         thousands = {column: tokens / 1000 for column, tokens in row.tokens.items()}
         figures = [figure(thousands, column, 0) for column in columns]
         figures += [figure(row.seconds, column, 2) for column in timed_columns]
-        lines.append([row.cell.name, *figures, str(row.slowdown), row.verdict])
+        lines.append([row.cell.name, *figures, str(row.slowdown), row.verdict("events")])
 
-    widths = [max(map(len, texts)) for texts in zip(*lines, strict=True)]
-    lines.insert(1, ["-" * width for width in widths])
     legend = "Thousands of computed tokens, and mean response times. In brackets: events divided by that reference."
-    return "\n".join([legend, "", *(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)])
+    return markdown(legend, lines)
+
+
+def caller_table(rows: list[Row]) -> str:
+    figure_headings = ["tokens", "/ events", "response, s", "/ events", "/ load"]
+    lines = [["cell", "caller", *figure_headings, "exact", "too high", "too low", "slowdown", "verdict"]]
+    for row in rows:
+        for caller in ("events", *row.cell.callers):
+            figures = caller_figures(row, caller) if caller in row.tokens else ["-"] * len(figure_headings)
+            shares = prediction_shares(row.predictions.get(caller, []))
+            # The other table judges the gateway.
+            verdict = "" if caller == "events" else row.verdict(caller)
+            lines.append([row.cell.name, caller, *figures, *shares, str(row.slowdown), verdict])
+
+    legend = "Each way of calling: thousands of computed tokens, the mean response time, and the predicted hits."
+    return markdown(legend, lines)
+
+
+def caller_figures(row: Row, caller: str) -> list[str]:
+    def ratio(values: dict[str, float], reference: str) -> str:
+        return f"{values[caller] / values[reference]:.3f}" if reference in values else "-"
+
+    tokens = [f"{row.tokens[caller] / 1000:,.0f}", ratio(row.tokens, "events")]
+    return [*tokens, f"{row.seconds[caller]:.2f}", ratio(row.seconds, "events"), ratio(row.seconds, "load")]
+
+
+def prediction_shares(by_seed: list[Predictions]) -> list[str]:
+    counts = [
+        sum(predictions.exact for predictions in by_seed),
+        sum(predictions.too_high for predictions in by_seed),
+        sum(predictions.too_low for predictions in by_seed),
+    ]
+    return [f"{count} ({count / sum(counts):.0%})" if any(counts) else "-" for count in counts]
+
+
+def markdown(legend: str, lines: list[list[str]]) -> str:
+    widths = [max(map(len, texts)) for texts in zip(*lines, strict=True)]
+    ruled = [lines[0], ["-" * width for width in widths], *lines[1:]]
+    return "\n".join([legend, "", *(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in ruled)])
 
 
 def figure(values: dict[str, float], column: str, decimals: int) -> str:

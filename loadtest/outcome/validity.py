@@ -2,10 +2,14 @@
 
 from collections.abc import Iterator
 
+from cells import FIRST_RANKS
 from results import Result, Run
 
 EVICTED_SHARE_MIN = 0.5
 SHARE_AFTER_RESTARTS_MIN = 0.1
+# Of the requests, before engines join and after that.
+SHARE_AROUND_JOIN_MIN = 0.05
+JOIN_DELAY_SECONDS_MAX = 3
 
 
 def flaws(run: Run) -> Iterator[str]:
@@ -24,9 +28,36 @@ def flaws(run: Run) -> Iterator[str]:
     elif served != result.requests:
         yield f"{result.requests} requests were sent, but the engines served {served}"
 
+    if result.warnings:
+        yield f"the example logged {len(result.warnings)} warnings. {result.warnings[0]}"
+
+    if run.cell.has("joining"):
+        yield from join_flaws(run, result)
     if run.kvatlas:
         yield from index_flaws(run, result)
         yield from idle_conditions(run, result)
+
+
+def join_flaws(run: Run, result: Result) -> Iterator[str]:
+    join = result.join
+    assert join, "a finished run has waited for the join"
+    first_ranks, joining_ranks = result.ranks[:FIRST_RANKS], result.ranks[FIRST_RANKS:]
+
+    if not all(rank.first_cached_tokens for rank in first_ranks if rank.requests):
+        yield "one of the first engines did not hold the system prompt"
+    if any(rank.first_cached_tokens for rank in joining_ranks):
+        yield "an engine did not join cold"
+
+    if join.premature_requests:
+        yield f"{join.premature_requests} requests reached engines that had not joined"
+    if min(join.requests_before, result.requests - join.requests_before) < SHARE_AROUND_JOIN_MIN * result.requests:
+        yield f"the engines joined after {join.requests_before} of {result.requests} requests"
+    if join.delay_seconds > JOIN_DELAY_SECONDS_MAX:
+        yield f"the engines took {join.delay_seconds:.1f} s to join"
+
+    # A caller that leaves the new engines idle is valid, and is judged by its response time.
+    if not run.has_caller and not any(rank.requests for rank in joining_ranks):
+        yield "the engines that joined served no request"
 
 
 def index_flaws(run: Run, result: Result) -> Iterator[str]:
@@ -53,5 +84,7 @@ def idle_conditions(run: Run, result: Result) -> Iterator[str]:
         yield "only one rank of each engine served requests"
     if cell.has("second-scheduler") and not 0 < result.second_scheduler_requests < result.requests:
         yield "one scheduler sent all requests"
+    if cell.has("two-copies") and run.has_caller and sum(map(bool, result.requests_by_copy)) != 2:
+        yield "one copy of the caller sent all requests"
     if cell.has("restarts") and result.requests_after_restarts[-1] < SHARE_AFTER_RESTARTS_MIN * result.requests:
         yield f"only {result.requests_after_restarts[-1]} requests followed the last restart"

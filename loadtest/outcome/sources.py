@@ -1,0 +1,80 @@
+"""The files that results depend on. Each is read once, so an edit does not disturb a running command."""
+
+import hashlib
+import re
+import shlex
+import shutil
+import textwrap
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+from install import ENVOY, REPOSITORY
+
+CLIENT = REPOSITORY / "proto/python"
+EXAMPLE = CLIENT / "examples/scheduler.py"
+ENVOY_GUIDE = REPOSITORY / "docs/guides/deploy/envoy.md"
+
+# A change to one of these files makes all kept results obsolete.
+MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/gateways
+    outcome/measure outcome/prompts outcome/ranks record/layouts record/vllm_engine record/vllm_worker""".split()
+
+
+@dataclass(frozen=True)
+class Schedulers:
+    example: Path
+    # That of `--scheduler`, with its placeholders. It may be empty.
+    command: str
+
+
+def measuring_code() -> list[str]:
+    return [code_digest(name) for name in MEASURING_CODE]
+
+
+@cache
+def caller_digest(caller: str, schedulers: Schedulers) -> str:
+    """Of all that only this caller's runs depend on."""
+    client = [file_digest(file) for file in sorted(CLIENT.glob("kvatlas/_*.py"))]
+    match caller:
+        case "example":
+            parts = [code_digest("outcome/example"), file_digest(schedulers.example), *client]
+        case "pick":
+            parts = [code_digest("outcome/picks"), *client]
+        case "envoy":
+            parts = [code_digest("outcome/proxies"), ENVOY, envoy_configuration()]
+        case _:
+            files = named_files(schedulers.command)
+            parts = [code_digest("outcome/proxies"), schedulers.command, *map(file_digest, files)]
+    return digest("\n".join(parts).encode())
+
+
+def named_files(command: str) -> list[Path]:
+    program, *arguments = shlex.split(command)
+    paths = map(Path, [shutil.which(program) or program, *arguments])
+    return [path for path in paths if path.is_file()]
+
+
+def envoy_configuration() -> str:
+    """The one that the guide tells users to save."""
+    blocks = re.findall(r"```yaml\n(.*?)```", file_bytes(ENVOY_GUIDE).decode(), re.DOTALL)
+    [configuration] = [block for block in blocks if "static_resources:" in block]
+    return textwrap.dedent(configuration)
+
+
+@cache
+def file_bytes(file: Path) -> bytes:
+    return file.read_bytes()
+
+
+def code_digest(name: str) -> str:
+    return file_digest(REPOSITORY / f"loadtest/{name}.py")
+
+
+@cache
+def file_digest(file: Path) -> str:
+    # A program is too large to keep in memory.
+    return digest(file_bytes(file) if file.suffix == ".py" else file.read_bytes())
+
+
+def digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:8]
