@@ -90,13 +90,12 @@ class Gateways:
         return [row["trust"] for row in rows if row["trust"] != "estimated"]
 
     def count_predictions(self, predictions: Predictions) -> None:
-        """Those of the gateways' decisions, without the ones that a restart has lost."""
-        for gateway in self._gateways:
-            for decision in ask(gateway.address, DECISIONS_PATH)["decisions"]:
-                result = decision["result"] or {}
-                predicted, cached = result.get("predicted_tokens"), result.get("cached_tokens")
-                if predicted is not None and cached is not None:
-                    predictions.count(predicted, cached)
+        """Each gateway lists the decisions of all, without those that a restart has lost."""
+        for decision in ask(self._gateways[0].address, DECISIONS_PATH)["decisions"]:
+            result = decision["result"] or {}
+            predicted, cached = result.get("predicted_tokens"), result.get("cached_tokens")
+            if predicted is not None and cached is not None:
+                predictions.count(predicted, cached)
 
     def save_views(self) -> None:
         views = [(server, "/metrics", "metrics.txt") for server in self._servers]
