@@ -20,6 +20,7 @@ use crate::directory::PublisherDirectory;
 use crate::drains::ReplicatedDrains;
 use crate::leases::DeltaTime;
 use crate::questions::LearningQuestions;
+use crate::since_loss::BlocksSinceLoss;
 
 /// The store's revision is lower than one that the replica has already served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +53,7 @@ pub struct ReplicaContent {
     index: PrefixIndex,
     directory: RwLock<PublisherDirectory>,
     questions: Mutex<LearningQuestions>,
+    since_loss: RwLock<BlocksSinceLoss>,
     drains: Mutex<ReplicatedDrains>,
     delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
@@ -69,6 +71,7 @@ impl ReplicaContent {
             index: PrefixIndex::new(limits),
             directory: RwLock::new(PublisherDirectory::new(label)),
             questions: Mutex::default(),
+            since_loss: RwLock::default(),
             drains: Mutex::default(),
             delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
             revision: AtomicU64::new(0),
@@ -106,6 +109,11 @@ impl ReplicaContent {
     /// Hold the lock briefly, and take no other lock meanwhile.
     pub fn questions(&self) -> MutexGuard<'_, LearningQuestions> {
         self.questions.lock()
+    }
+
+    /// Hold the lock briefly, and take no other lock meanwhile.
+    pub fn since_loss(&self) -> RwLockReadGuard<'_, BlocksSinceLoss> {
+        self.since_loss.read()
     }
 
     /// Whether any engine's events say that it holds the block.
@@ -176,7 +184,14 @@ impl ReplicaContent {
         for delta in deltas {
             match delta {
                 // Block deltas are frequent, and do not change the directory.
-                Delta::Stored { .. } => self.index.apply(delta),
+                Delta::Stored {
+                    holder,
+                    medium,
+                    keys,
+                } => {
+                    self.index.apply(delta);
+                    self.since_loss.write().note_stored(*holder, *medium, keys);
+                }
                 Delta::Removed {
                     holder,
                     medium,
@@ -185,6 +200,7 @@ impl ReplicaContent {
                     if let Some((_, Source::Confirmed)) = self.directory().holder(*holder) {
                         self.evicted.lock()[*medium as usize] += keys.len() as u64;
                     }
+                    self.since_loss.write().note_removed(*holder, *medium, keys);
                     self.index.apply(delta);
                 }
                 // The directory gains a holder before the index does, and loses it after. So a
@@ -198,13 +214,20 @@ impl ReplicaContent {
                         self.change_questions(publisher, LearningQuestions::forget_scheme);
                     }
                 }
-                Delta::HolderEnded { .. } => {
+                Delta::HolderEnded { holder } => {
+                    self.since_loss.write().remove(*holder);
                     self.index.apply(delta);
                     self.directory.write().apply(delta);
                 }
-                Delta::Status(status) => self.apply_progress(delta, &status.publisher),
+                Delta::Status(status) => {
+                    self.apply_progress(delta, &status.publisher);
+                    self.update_since_loss(&status.publisher);
+                }
                 Delta::Learning { publisher, .. } => self.apply_progress(delta, publisher),
-                Delta::Space(_) | Delta::SpaceEnded(_) => self.directory.write().apply(delta),
+                Delta::Space(announced) | Delta::SpaceEnded(announced) => {
+                    self.directory.write().apply(delta);
+                    self.update_since_loss(&announced.publisher);
+                }
                 Delta::PublisherRemoved { publisher } => {
                     self.change_questions(publisher, LearningQuestions::remove_publisher);
                     self.directory.write().apply(delta);
@@ -254,6 +277,14 @@ impl ReplicaContent {
             if self.directory.write().note_fill(slot, listed, evicted) {
                 self.outgrown.notify_one();
             }
+        }
+    }
+
+    fn update_since_loss(&self, publisher: &Publisher) {
+        let directory = self.directory();
+        let slot = directory.slot_of(publisher);
+        if let Some(known) = slot.and_then(|slot| directory.in_slot(slot)) {
+            self.since_loss.write().update(known);
         }
     }
 

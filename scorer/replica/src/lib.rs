@@ -29,6 +29,7 @@ mod questions;
 mod replica;
 mod replicas;
 mod settings;
+mod since_loss;
 
 pub use content::{DeltaObserver, ReplicaContent, RevisionWentBack, RoutingInferredEntryCounts};
 pub use directory::{KnownPublisher, PublisherDirectory};
@@ -40,3 +41,4 @@ pub use questions::{
 pub use replica::Replica;
 pub use replicas::{CombinedReplicaFreshness, ReplicaListError, Replicas};
 pub use settings::FollowSettings;
+pub use since_loss::BlocksSinceLoss;

@@ -272,6 +272,18 @@ impl LearningQuestions {
         asked
     }
 
+    /// The open questions about a prompt's blocks, each as its publisher's slot and the number of blocks up to
+    /// its parent. They may be in any key space that has the keys of `space`.
+    pub fn parents_among(&self, space: &KeySpace, keys: &[BlockKey]) -> Vec<(usize, usize)> {
+        let scope = space.scope();
+        let spaces = self.spaces.iter();
+        spaces
+            .filter(|(asked, _)| asked.scope() == scope)
+            .flat_map(|(_, of_space)| listed_along(&of_space.by_key, keys))
+            .map(|(depth, (slot, _))| (slot, depth))
+            .collect()
+    }
+
     /// Marks the questions along a chain as answered, and returns the blocks that each publisher needs.
     /// `scheme` is the one that gave the chain's hashes, if it has any.
     pub fn answer(

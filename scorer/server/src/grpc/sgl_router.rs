@@ -1,7 +1,6 @@
 //! sgl-router's `kv_indexer.v1.KVIndexer`. `docs/guides/integrations/sgl-router.md` names the source
 //! that this follows.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -19,7 +18,6 @@ use crate::metrics::Rpc;
 use crate::resolve::only;
 use crate::scorer::Scorer;
 use crate::scoring::ScoredEndpoint;
-use crate::view::{DirectoryReadGuards, IndexReadView};
 
 /// Has neither routes nor a store, so it cannot write to the index.
 pub(super) struct SglRouterService {
@@ -91,31 +89,26 @@ impl SglRouterService {
         Failure::new(FailureKind::Unavailable, failure.message)
     }
 
-    /// One match for each engine, the longest first.
+    /// One match for each rank, the longest first. One of the router's policies reads only the first match of
+    /// an address.
     fn matches(&self, mut scored_endpoints: Vec<ScoredEndpoint>) -> Vec<ExternalKvPrefixMatch> {
-        scored_endpoints.sort_by(|a, b| a.publisher.cmp(&b.publisher));
+        scored_endpoints.retain(|scored| blocks_in_memory(scored) > 0);
+        scored_endpoints.sort_by(|a, b| {
+            let by_length = blocks_in_memory(b).cmp(&blocks_in_memory(a));
+            by_length.then_with(|| a.publisher.cmp(&b.publisher))
+        });
 
         let engines = self.scorer.engines();
         let served = engines.served();
-        let view = IndexReadView::of(&engines.replicas);
-        let directories = view.directories();
-
-        let mut matches = Vec::new();
-        for ranks in scored_endpoints.chunk_by(|a, b| a.publisher.endpoint == b.publisher.endpoint)
-        {
-            let endpoint = &ranks[0].publisher.endpoint;
-            let blocks = blocks_at_every_rank(ranks, &directories);
-            if blocks > 0 {
-                matches.push(ExternalKvPrefixMatch {
-                    worker_address: served.urls.get(endpoint.address(), engines.settings.port),
-                    matched_prefix_blocks: blocks,
-                    worker_id: endpoint.to_string(),
-                });
+        let as_match = |scored: &ScoredEndpoint| {
+            let endpoint = &scored.publisher.endpoint;
+            ExternalKvPrefixMatch {
+                worker_address: served.urls.get(endpoint.address(), engines.settings.port),
+                matched_prefix_blocks: blocks_in_memory(scored),
+                worker_id: endpoint.to_string(),
             }
-        }
-
-        matches.sort_by_key(|found| Reverse(found.matched_prefix_blocks));
-        matches
+        };
+        scored_endpoints.iter().map(as_match).collect()
     }
 }
 
@@ -135,24 +128,7 @@ fn key_list(request: MatchExternalKvPrefixRequest) -> KeyList {
     }
 }
 
-/// A match names no rank, so the request may reach any. `ranks` are the scores of one engine.
-///
-/// A match names no medium either. As in SGLang's own indexer, only GPU and host memory count.
-fn blocks_at_every_rank(ranks: &[ScoredEndpoint], directories: &DirectoryReadGuards<'_>) -> u32 {
-    let endpoint = &ranks[0].publisher.endpoint;
-    let has_unscored_rank = directories
-        .iter()
-        .flat_map(|directory| directory.at_address(endpoint.address()))
-        .filter(|known| known.name.endpoint == *endpoint && !known.is_routed_only())
-        .any(|known| {
-            ranks
-                .iter()
-                .all(|scored| scored.publisher.rank != known.name.rank)
-        });
-    if has_unscored_rank {
-        return 0;
-    }
-
-    let in_memory = |scored: &ScoredEndpoint| scored.held.within[Medium::Cpu as usize];
-    ranks.iter().map(in_memory).min().unwrap_or(0)
+/// A match names no medium. As in SGLang's own indexer, only GPU and host memory count.
+fn blocks_in_memory(scored: &ScoredEndpoint) -> u32 {
+    scored.held.within[Medium::Cpu as usize]
 }

@@ -1,6 +1,7 @@
 //! Looks a tokenized prompt up in the index, and finds each holder's best prefix match.
 
 mod best_holders;
+mod gaps;
 mod index_query;
 mod layout;
 mod markers;
@@ -18,7 +19,7 @@ use std::cell::RefCell;
 use proto_model::BlockKey;
 use scorer_index::Match;
 
-use super::keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
+use super::keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists, are_engine_hashes};
 use crate::view::{IndexReadView, Warnings};
 use matches::{LookupBuffers, add_matches};
 use trace::PromptMatchesInStore;
@@ -51,6 +52,9 @@ pub(crate) fn lookup<'plan>(
                 let reuse = ReuseLimits::of(source, plan, &workspace.keys);
                 let first = found.len();
                 add_matches(query, plan, source, workspace, found);
+                if are_engine_hashes(source.prepared) {
+                    gaps::bridge_gaps(query.content, &plan.space, workspace, found);
+                }
 
                 if let Some(tracer) = &mut tracer {
                     let traced = PromptMatchesInStore {

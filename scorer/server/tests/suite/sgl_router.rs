@@ -1,5 +1,7 @@
 //! sgl-router's call, and the profile `engine` with SGLang's hashes.
 
+mod gaps;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -52,6 +54,10 @@ fn pages(model: &str, lora: Option<&str>, page_size: u32) -> KeySpace {
 }
 
 fn stored_on(medium: Medium, hashes: &[i64]) -> Change {
+    stored_below(None, medium, hashes)
+}
+
+fn stored_below(parent: Option<i64>, medium: Medium, hashes: &[i64]) -> Change {
     let block = |hash: &i64| StoredBlock {
         hash: EngineHash(*hash as u64),
         local: LocalHash(0),
@@ -60,7 +66,7 @@ fn stored_on(medium: Medium, hashes: &[i64]) -> Change {
         space: 0,
         medium,
         group: 0,
-        parent: None,
+        parent: parent.map(|hash| EngineHash(hash as u64)),
         blocks: hashes.iter().map(block).collect(),
     }
 }
@@ -72,8 +78,16 @@ async fn store(world: &World, address: &str, space: &KeySpace, hashes: &[i64]) {
 
 /// Each match of [`HASHES`] as `URL blocks`.
 async fn matches(channel: &Channel, max_blocks: u32) -> Result<Vec<String>, Status> {
+    matches_of(channel, &HASHES, max_blocks).await
+}
+
+async fn matches_of(
+    channel: &Channel,
+    hashes: &[i64],
+    max_blocks: u32,
+) -> Result<Vec<String>, Status> {
     let request = MatchExternalKvPrefixRequest {
-        hashes: HASHES.to_vec(),
+        hashes: hashes.to_vec(),
         max_blocks,
     };
     let mut client = KvIndexerClient::new(channel.clone());
@@ -127,17 +141,17 @@ async fn sgl_router_finds_any_adapter_and_page_size_in_gpu_and_host_memory() {
 }
 
 #[tokio::test]
-async fn sgl_router_gets_what_every_rank_of_an_engine_holds() {
+async fn sgl_router_gets_one_match_for_each_rank_the_longest_first() {
     let world = sglang_world().await;
     let space = pages("m", None, 4);
-    for (address, of_second_rank) in [("a:1", &HASHES[..2]), ("a:2", &[7][..])] {
-        store(&world, address, &space, &HASHES).await;
+    for (address, of_second_rank) in [("a:1", &HASHES[..]), ("a:2", &[7][..])] {
+        store(&world, address, &space, &HASHES[..2]).await;
         let changes = vec![stored_on(Medium::Gpu, of_second_rank)];
         world.publish(&publisher(address, 1), &space, changes).await;
     }
 
     let found = matches(&serve(&world).await, 0).await.unwrap();
-    assert_eq!(found, ["http://a:1 2"]);
+    assert_eq!(found, ["http://a:1 4", "http://a:1 2", "http://a:2 2"]);
 }
 
 #[tokio::test]
