@@ -102,6 +102,7 @@ const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
             "PromptRendering.route_keys",
             "ModelInfo.renderings",
             "ScoreResponse.unlisted_blocks",
+            "EndpointScore.weighted_tokens",
             "EndpointScore.servable_tokens",
             "EndpointScore.candidate",
             "EndpointScore.unheard_ms",

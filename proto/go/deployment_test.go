@@ -113,9 +113,10 @@ func (d deployment) checkScore(conn *grpc.ClientConn) error {
 		return err
 	}
 
-	matches := Matches(response, nil)
-	if len(matches) != 1 || matches[0].Tokens != d.cachedTokens {
-		return fmt.Errorf("got %v, want %d tokens", matches, d.cachedTokens)
+	for _, matches := range [][]Match{Matches(response, nil), WeightedMatches(response, nil)} {
+		if len(matches) != 1 || matches[0].Tokens != d.cachedTokens {
+			return fmt.Errorf("got %v, want %d tokens", matches, d.cachedTokens)
+		}
 	}
 	return nil
 }

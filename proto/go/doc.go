@@ -3,8 +3,8 @@
 // Create one connection with [DialOptions], and share it among all goroutines. Then use the
 // generated clients:
 //
-//   - [ScorerClient] says how much of a prompt each engine has cached. [Matches] reduces its
-//     answer to the tokens that a scheduler should count on.
+//   - [ScorerClient] says how much of a prompt each engine has cached. [WeightedMatches] ranks
+//     its answer, and the program in examples/scheduler chooses an engine by it.
 //   - [RoutesClient] records where a request was sent, before the engine's KV events arrive.
 //   - [PickerClient] lets KVAtlas choose the engine. Connect it to the pickers.
 //

@@ -29,7 +29,7 @@ func Example() {
 		log.Print("choosing by load alone: ", err)
 	}
 
-	for _, match := range kvatlas.Matches(response, nil) {
+	for _, match := range kvatlas.WeightedMatches(response, nil) {
 		fmt.Println(match)
 	}
 }

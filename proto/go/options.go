@@ -65,6 +65,8 @@ type Config struct {
 // [PickerClient] if a picker is unavailable. A server that freezes or loses its host gets no more
 // calls after 15 s. Until then its share of the calls times out. Streams are not retried.
 //
+// The connection fills in the WeightedTokens that scorers up to version 0.4.0 do not send.
+//
 // DialOptions fails if a file is unusable. If a file becomes so later, as it may while it is
 // replaced, its last valid content is used.
 //
@@ -118,7 +120,12 @@ func (c Config) intercept(
 		ctx, cancel = context.WithTimeout(ctx, c.Timeout)
 		defer cancel()
 	}
-	return invoke(withAttempts(ctx), method, request, response, conn, options...)
+
+	if err := invoke(withAttempts(ctx), method, request, response, conn, options...); err != nil {
+		return err
+	}
+	fillInWeightedTokens(response)
+	return nil
 }
 
 func (c Config) interceptStream(
@@ -130,5 +137,10 @@ func (c Config) interceptStream(
 		millis := max(1, c.StreamQueryTimeout.Milliseconds())
 		ctx = metadata.AppendToOutgoingContext(ctx, timeoutHeader, strconv.FormatInt(millis, 10))
 	}
-	return open(ctx, description, conn, method, options...)
+
+	stream, err := open(ctx, description, conn, method, options...)
+	if err != nil {
+		return nil, err
+	}
+	return weightedStream{stream}, nil
 }

@@ -162,13 +162,18 @@ func (m *mockScorer) Score(context.Context, *ScoreRequest) (*ScoreResponse, erro
 	if m.refuses.Load() {
 		return nil, status.Error(codes.ResourceExhausted, "overloaded")
 	}
-	return &ScoreResponse{}, nil
+	return &ScoreResponse{Endpoints: oldRows(), Peers: oldRows()}, nil
 }
 
 // ScoreStream sends the stream's timeouts back as a request ID.
 func (m *mockScorer) ScoreStream(stream Scorer_ScoreStreamServer) error {
 	timeouts := metadata.ValueFromIncomingContext(stream.Context(), timeoutHeader)
-	return stream.Send(&ScoreResponse{RequestId: strings.Join(timeouts, ",")})
+	return stream.Send(&ScoreResponse{RequestId: strings.Join(timeouts, ","), Endpoints: oldRows()})
+}
+
+// oldRows are as version 0.4.0 sends them, without WeightedTokens.
+func oldRows() []*EndpointScore {
+	return []*EndpointScore{{ReusableTokens: 64, Trust: Trust_TRUST_SUSPECT}}
 }
 
 func callMock(conn *grpc.ClientConn, prompt string) error {

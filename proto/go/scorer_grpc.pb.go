@@ -6,11 +6,13 @@
 //   text: "You are a helpful assistant. ..."
 //
 //   prompt_tokens: 49
-//   endpoints { address: "10.0.0.1:8000" rank: 0 reusable_tokens: 48 trust: TRUST_EXACT }
-//   endpoints { address: "10.0.0.2:8000" rank: 0 reusable_tokens: 16 trust: TRUST_EXACT }
+//   endpoints { address: "10.0.0.1:8000" rank: 0 weighted_tokens: 48 reusable_tokens: 48 }
+//   endpoints { address: "10.0.0.2:8000" rank: 0 weighted_tokens: 16 reusable_tokens: 16 }
 //   state: REPLICA_STATE_LIVE
 //
-// Most schedulers need only the fields under "Core" in the first three messages.
+// Most schedulers need only the fields under "Core" in the first three messages. They choose by
+// `weighted_tokens` and their own count of open requests. docs/guides/integrations/index-service.md
+// has a measured rule for that.
 //
 // Terms in this file:
 //

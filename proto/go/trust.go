@@ -11,7 +11,7 @@ type Match struct {
 	// Endpoint is the row of the response.
 	Endpoint *EndpointScore
 
-	// Tokens is the row's ReusableTokens, weighed by its trust as [Matches] describes.
+	// Tokens is the row's WeightedTokens, or the number that [Matches] describes.
 	Tokens uint32
 }
 
@@ -30,7 +30,7 @@ func (m Match) String() string {
 // Trust says nothing of an engine's health, and the index lists a stopped engine for some minutes.
 // Rows that fail your own check isReady are left out. With nil, all rows count.
 //
-// Weigh the tokens against each engine's load, or a shared system prompt draws all requests to one.
+// Prefer [WeightedMatches], which also allows for cache tiers and hybrid models.
 func Matches(response *ScoreResponse, isReady func(*EndpointScore) bool) []Match {
 	var matches []Match
 	var bestTrustedTokens uint32
@@ -50,8 +50,12 @@ func Matches(response *ScoreResponse, isReady func(*EndpointScore) bool) []Match
 		}
 	}
 
-	slices.SortStableFunc(matches, func(a, b Match) int { return cmp.Compare(b.Tokens, a.Tokens) })
+	sortByTokens(matches)
 	return matches
+}
+
+func sortByTokens(matches []Match) {
+	slices.SortStableFunc(matches, func(a, b Match) int { return cmp.Compare(b.Tokens, a.Tokens) })
 }
 
 func hasDoubtfulBlocks(row *EndpointScore) bool {

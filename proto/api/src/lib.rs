@@ -37,6 +37,7 @@ pub use score::encoding::json_in_utf8;
 pub use score::misplaced::MisplacedInputError;
 pub use score::query::{Document, Estimation, Input, KeyForm, KeyList, ScoreQuery};
 pub use score::size_class::{SIZE_CLASSES, size_class};
+pub use score::weighted_tokens::SUSPECT_WEIGHT;
 pub use store::batch::{AppendRequest, InvalidBatch};
 pub use store::failure::StoreFailure;
 pub use v1::{MediumWeights, PromptExtent, ReplicaState};

@@ -11,3 +11,4 @@ mod secret;
 pub(crate) mod size_class;
 pub(crate) mod token_ids;
 mod varints;
+pub(crate) mod weighted_tokens;

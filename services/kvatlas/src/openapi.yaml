@@ -663,7 +663,7 @@ components:
           type: array
           items:
             type: object
-            properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
+            properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, weighted_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
               by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         peer_states: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, age_ms: *count, has_model: *flag, engines: *peerEngines}}}

@@ -56,18 +56,6 @@ impl EndpointScore {
         self.trust() == Trust::Suspect && !self.is_limited_by_engine()
     }
 
-    /// The tokens after `reusable_tokens` of which a hybrid model's engine holds the attention blocks, but
-    /// no state or window. Always 0 from scorers up to 0.4.0.
-    #[must_use]
-    pub fn attention_only_tokens(&self) -> u32 {
-        match self.matched_tokens.checked_div(self.block_size) {
-            Some(blocks) if blocks > self.matched_blocks => {
-                self.matched_tokens.saturating_sub(self.reusable_tokens)
-            }
-            _ => 0,
-        }
-    }
-
     /// Whether the trust is low only because the engine's events say too little.
     fn is_limited_by_engine(&self) -> bool {
         matches!(

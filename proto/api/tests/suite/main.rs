@@ -4,4 +4,5 @@ mod answers;
 mod batches;
 mod requests;
 mod routes;
+mod weighted_tokens;
 mod wire;

@@ -12,7 +12,7 @@ use std::iter;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use proto_api::v1;
+use proto_api::{SUSPECT_WEIGHT, v1};
 use router_cost::Candidate;
 use router_monitor::Engine;
 use tokio::time::Instant;
@@ -353,13 +353,13 @@ fn merge(prompt_tokens: u32, threshold: f64, evidence: &[PrefixEvidence]) -> Vec
     };
     let mut all_held: Vec<_> = evidence.iter().map(sure).collect();
 
-    // Unsure blocks are as likely gone as not, so half of them count. If that beats every sure match, all
-    // count, or conversations would scatter whenever all engines are suspect.
+    // Only a part of the unsure blocks counts. If that part beats every sure match, all count, or
+    // conversations would scatter whenever all engines are suspect.
     let best_sure = all_held.iter().map(|held| held.share).fold(0.0, f64::max);
     for (held, known) in all_held.iter_mut().zip(evidence) {
         if known.is_unsure() {
             let listed = held.max(known.without_refused_speculation());
-            let expected = held.midpoint(listed);
+            let expected = held.with_unsure(listed);
             *held = if expected.share > best_sure {
                 listed
             } else {
@@ -400,10 +400,13 @@ impl ReusablePrefix {
         }
     }
 
-    fn midpoint(self, other: Self) -> Self {
+    /// This sure prefix, plus the worth of the further blocks of `listed`, which may be gone.
+    fn with_unsure(self, listed: Self) -> Self {
+        let expected =
+            |sure: f64, listed: f64| (1.0 - SUSPECT_WEIGHT) * sure + SUSPECT_WEIGHT * listed;
         Self {
-            tokens: self.tokens.midpoint(other.tokens),
-            share: self.share.midpoint(other.share),
+            tokens: expected(f64::from(self.tokens), f64::from(listed.tokens)) as u32,
+            share: expected(self.share, listed.share),
         }
     }
 }
@@ -415,7 +418,7 @@ impl PrefixEvidence {
         self.is_suspect && !is_routed && self.indexed.share > one_step_longer(self.recalled.share)
     }
 
-    /// Where the attention blocks end, if that is after the hit; otherwise 0. Half of them count if they
+    /// Where the attention blocks end, if that is after the hit; otherwise 0. Only a part counts if they
     /// may be gone.
     fn attention_tokens(&self) -> u32 {
         if self.attention_only_tokens == 0 {
@@ -424,7 +427,11 @@ impl PrefixEvidence {
 
         let tokens = self.indexed.tokens;
         let tokens = tokens.saturating_add(self.attention_only_tokens);
-        if self.is_suspect { tokens / 2 } else { tokens }
+        if self.is_suspect {
+            (SUSPECT_WEIGHT * f64::from(tokens)) as u32
+        } else {
+            tokens
+        }
     }
 
     /// An engine reuses only whole blocks, and always computes the last token.

@@ -108,18 +108,22 @@ pub(crate) struct WeightsAndPromptLength<'a> {
 }
 
 impl WeightsAndPromptLength<'_> {
-    pub(super) fn score(&self, held: &MatchedBlocks, block_size: u32) -> f64 {
-        let size = f64::from(block_size);
+    /// Sets the numbers that follow from the endpoint's match.
+    pub(super) fn rate(&self, scored: &mut ScoredEndpoint) {
+        let size = f64::from(scored.block_size());
         let prompt = match self.prompt_tokens {
             Some(tokens) => f64::from(tokens),
             None => f64::from(self.keys) * size,
         };
 
+        let held = &scored.held;
         let weighted =
             |medium| self.weights.get(medium) * f64::from(held.reusable_on[medium as usize]) * size;
         let sum: f64 = Medium::ALL.into_iter().map(weighted).sum();
         let tail = self.weights.gpu * f64::from(held.tail_tokens);
-        ((sum + tail) / prompt.max(1.0)).clamp(0.0, 1.0)
+
+        scored.weighted_hit = sum + tail;
+        scored.score = (scored.weighted_hit / prompt.max(1.0)).clamp(0.0, 1.0);
     }
 }
 
@@ -134,11 +138,10 @@ pub(crate) fn score_matches(
 ) -> Vec<ScoredEndpoint> {
     let scored = |best: &EndpointMatch<'_>| {
         let format = BlockFormat::from(best.space);
-        ScoredEndpoint {
-            held: best.held,
-            score: basis.score(&best.held, format.block_size),
-            ..ScoredEndpoint::unmatched(best.known, Some(format))
-        }
+        let mut scored = ScoredEndpoint::unmatched(best.known, Some(format));
+        scored.held = best.held;
+        basis.rate(&mut scored);
+        scored
     };
     matched::best_of_each(directory, found, scored)
 }

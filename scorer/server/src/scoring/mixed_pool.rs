@@ -427,11 +427,8 @@ fn keep_best_holders(
         )
     };
 
-    let matched_tokens = scored_endpoints.iter().map(ScoredEndpoint::matched_tokens);
-    let prompt_tokens = f64::from(matched_tokens.fold(answer.prompt_tokens.max(1), u32::max));
     let worth = |scored: &ScoredEndpoint| {
-        let attention_only = f64::from(scored.attention_only_tokens()) / prompt_tokens;
-        scored.score + ATTENTION_ONLY_WEIGHT * attention_only
+        scored.weighted_hit + ATTENTION_ONLY_WEIGHT * f64::from(scored.attention_only_tokens())
     };
 
     let mut ranked: Vec<_> = scored_endpoints

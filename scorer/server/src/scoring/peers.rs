@@ -244,7 +244,7 @@ fn score_of(
         .unwrap_or_else(|| tokens(prompt_blocks));
     let reusable_blocks = prepared.reusable_tokens().unwrap_or(u32::MAX) / block_size;
     let reusable_tokens = tokens(matched_blocks.min(reusable_blocks));
-    Some(v1::EndpointScore {
+    let scored = v1::EndpointScore {
         cluster: peer.name.clone(),
         address: peer.url.clone(),
         matched_blocks,
@@ -259,7 +259,8 @@ fn score_of(
         block_size,
         profile: v1::Profile::from(space.profile).into(),
         ..Default::default()
-    })
+    };
+    Some(scored.weighted(f64::from(reusable_tokens)))
 }
 
 fn prompt_keys(plan: &BlockKeyScheme, source: &PromptKeySource<'_>) -> Vec<BlockKey> {

@@ -108,7 +108,7 @@ impl TierLookup<'_> {
                 scored
                     .held
                     .extend(tier.medium, range.end, reuse.of_offloaded(range.end));
-                scored.score = self.basis.score(&scored.held, format.block_size);
+                self.basis.rate(scored);
             }
         }
     }
@@ -199,6 +199,7 @@ impl TierLookup<'_> {
             learning: None,
             trust: EngineTrust::NO_EVENTS,
             format: Some(format),
+            weighted_hit: 0.0,
             score: 0.0,
         }));
     }

@@ -69,6 +69,8 @@ async fn attention_blocks_without_a_state_are_listed_after_all_hits() {
     let rows = || answer.endpoints.iter();
     let attention_only = rows().map(EndpointScore::attention_only_tokens);
     assert_eq!(Vec::from_iter(attention_only), [28, 0, 40, 24]);
+    let weighted = rows().map(EndpointScore::weighted_tokens);
+    assert_eq!(Vec::from_iter(weighted), [29, 4, 36, 22]);
 
     // Pickers up to 0.4.0 take these two for the hit.
     let hits = rows().map(|row| (row.matched_blocks, row.score > 0.0));
@@ -274,6 +276,8 @@ async fn missing_cache_group_lowers_trust_only_after_missed_events() {
         ("other-groups", Trust::Exact, TrustReason::Unspecified),
     ];
     assert_eq!(Vec::from_iter(trust), expected);
+    let [cold, warm] = [0, 1].map(|row| answer.endpoints[row].weighted_tokens());
+    assert_eq!((cold, warm), (48, 24));
 }
 
 #[tokio::test]

@@ -90,6 +90,7 @@ async fn peer_with_an_equal_hybrid_cache_matches_no_more_than_home() {
     assert_eq!(answer.endpoints[0].matched_tokens, 8_192);
     let at_peer = answer.peers[0].reusable_tokens;
     assert!((4_096..=8_192).contains(&at_peer), "{at_peer}");
+    assert_eq!(answer.peers[0].weighted_tokens, Some(at_peer));
 }
 
 /// Gives each answer after its seconds, and then no more.

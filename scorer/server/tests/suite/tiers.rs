@@ -74,6 +74,22 @@ async fn servable_tokens_are_the_unbroken_prefix_in_host_memory() {
     }
 }
 
+#[tokio::test]
+async fn weighted_tokens_count_each_tier_by_its_weight() {
+    let world = sharing(&["reader", "writer"]).await;
+    holds(&world, "writer", 0..10, Medium::Disk).await;
+    holds(&world, "reader", 0..5, Medium::Gpu).await;
+    holds(&world, "host", 0..10, Medium::Cpu).await;
+    holds(&world, "idle", 0..0, Medium::Gpu).await;
+
+    let query = query(41, &["host", "idle", "reader", "writer"]);
+    let mut scored_endpoints = world.score(query).await.expect("an answer").endpoints;
+
+    scored_endpoints.sort_by(|a, b| a.address.cmp(&b.address));
+    let weighted = scored_endpoints.iter().map(|scored| scored.weighted_tokens);
+    assert_eq!(Vec::from_iter(weighted), [32, 0, 30, 20].map(Some));
+}
+
 /// vLLM announces a Mooncake store as the medium `cpu`.
 #[tokio::test]
 async fn shared_tier_may_be_cpu_but_not_gpu() {

@@ -25,6 +25,8 @@ pub struct ScoredEndpoint {
     pub(crate) trust: EngineTrust,
     /// The endpoint's block format; that of its match, if there is one.
     pub(crate) format: Option<BlockFormat>,
+    /// The reusable tokens, each with its cache tier's weight.
+    pub(crate) weighted_hit: f64,
     pub(crate) score: f64,
 }
 
@@ -61,7 +63,7 @@ impl ScoredEndpoint {
         self.format.map_or(0, |format| format.block_size)
     }
 
-    /// Tokens that the engine will not compute again.
+    /// Tokens that the engine would reuse if it began now.
     pub fn reusable_tokens(&self) -> u32 {
         let whole = self.held.reusable.saturating_mul(self.block_size());
         whole.saturating_add(self.held.tail_tokens)
@@ -139,6 +141,7 @@ impl ScoredEndpoint {
             learning,
             trust,
             format,
+            weighted_hit,
             score,
         } = self;
 
@@ -146,6 +149,7 @@ impl ScoredEndpoint {
             && *learning == other.learning
             && *trust == other.trust
             && *format == other.format
+            && weighted_hit.to_bits() == other.weighted_hit.to_bits()
             && score.to_bits() == other.score.to_bits()
     }
 
@@ -160,7 +164,7 @@ impl ScoredEndpoint {
         };
         let [gpu, cpu, disk, remote] = self.held.reusable_on.map(tokens);
 
-        EndpointScore {
+        let scored = EndpointScore {
             matched_blocks: self.held.matched,
             matched_tokens: match profile {
                 Profile::Text => 0,
@@ -179,11 +183,13 @@ impl ScoredEndpoint {
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
             ..self.trust_only()
-        }
+        };
+        scored.weighted(self.weighted_hit)
     }
 
     pub(crate) fn clear_match(&mut self) {
         self.held = MatchedBlocks::default();
+        self.weighted_hit = 0.0;
         self.score = 0.0;
     }
 
@@ -197,6 +203,7 @@ impl ScoredEndpoint {
             learning: known.learning.map(|learning| learning.phase),
             trust: EngineTrust::NO_EVENTS,
             format,
+            weighted_hit: 0.0,
             score: 0.0,
         }
     }
@@ -216,6 +223,7 @@ impl ScoredEndpoint {
             learning: None,
             trust: EngineTrust::NO_EVENTS,
             format: Some(format),
+            weighted_hit: 0.0,
             score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
         }
     }
