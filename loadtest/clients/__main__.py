@@ -150,7 +150,8 @@ def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
 
 
 def lose_cluster(kvatlas: Path, simulator: Path, folder: Path) -> None:
-    variables = {"KVATLAS": str(kvatlas), "KVATLAS_ENGINE_SIM": str(simulator), "PYTHONPATH": f"{ROOT}/proto/python"}
+    path = f"{ROOT}/proto/python:{ROOT}/proto/python/examples"
+    variables = {"KVATLAS": str(kvatlas), "KVATLAS_ENGINE_SIM": str(simulator), "PYTHONPATH": path}
     command = [sys.executable, str(Path(__file__).with_name("fleet.py")), str(folder)]
     if subprocess.run(command, env={**os.environ, **variables}).returncode:
         raise Failure("the part fleet has not passed")

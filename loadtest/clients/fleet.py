@@ -1,6 +1,6 @@
 """The global scheduler's guide: its program and three warm clusters, over long links of which one is cut.
 
-The suite starts this file with the Python client on its path.
+The suite starts this file with the Python client and its examples on its path.
 """
 
 import json

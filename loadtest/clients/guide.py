@@ -1,4 +1,4 @@
-"""Builds the programs that the guide to the index service prints, so that the suite tests what readers copy."""
+"""Builds the gRPC programs that the manual prints, so that the suite tests what readers copy."""
 
 import re
 import shutil
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from replicated import MODEL, ROOT
 
-GUIDE = ROOT / "docs/guides/integrations/index-service.md"
+PAGES = {"go": ROOT / "docs/guides/integrations/index-service.md", "python": ROOT / "docs/reference/api/grpc.md"}
 GO_MODULE = ROOT / "proto/go"
 PROTOC = [sys.executable, "-m", "grpc_tools.protoc"]
 
@@ -47,8 +47,9 @@ def build_go(source: str, folder: Path) -> Path:
 
 
 def program(language: str, credentials: Path) -> str:
-    """Only the model and the folder of the credentials differ from the guide."""
-    return code_of(GUIDE, language).replace("/etc/kvatlas", str(credentials)).replace("Qwen/Qwen3-32B", MODEL)
+    """Only the model and the folder of the credentials differ from the manual."""
+    code = code_of(PAGES[language], language)
+    return code.replace("/etc/kvatlas", str(credentials)).replace("Qwen/Qwen3-32B", MODEL)
 
 
 def code_of(guide: Path, language: str) -> str:

@@ -1,37 +1,105 @@
-"""A scheduler: each line of standard input goes where it costs the least new work.
+"""A scheduler that weighs the engines' caches against their open requests.
 
     python scheduler.py http://127.0.0.1:8090 Qwen/Qwen3-32B 10.0.0.1:8000 10.0.0.2:8000
 
-Engines are named as `kvatlas endpoints` lists them.
+Prints an engine for each line of standard input. Name each data-parallel rank of an engine by itself,
+as in `10.0.0.1:8000#1`. docs/guides/integrations/index-service.md explains the rule.
 """
 
+from __future__ import annotations
+
+import logging
+import random
 import sys
+import threading
+from collections import Counter
+from typing import Any, NamedTuple
 
 import kvatlas
 
+TIMEOUT_SECONDS = 0.5
+
+
+class Choice(NamedTuple):
+    engine: str
+    keys: list[str]
+
+
+class Rule:
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.open_requests: Counter[str] = Counter()
+        self.sent_to: dict[str, str] = {}
+
+    def choose(self, tokens: dict[str, int], prompt_tokens: int, keys: list[str], block_size: int) -> Choice:
+        """`tokens` has the `weighted_tokens` of every ready engine, or 0."""
+        with self.lock:
+            # 1. Add the prompts that are still open.
+            for blocks, key in enumerate(keys, 1):
+                if (engine := self.sent_to.get(key)) and engine in tokens:
+                    tokens[engine] = max(tokens[engine], blocks * block_size)
+
+            # 2. Ignore short matches.
+            tokens = {engine: count if count >= 0.4 * prompt_tokens else 0 for engine, count in tokens.items()}
+
+            # 3. Skip busy engines.
+            load = self.open_requests
+            limit = 1.25 * min(load[engine] for engine in tokens)
+            longest = max(tokens.values())
+            holders = [engine for engine in tokens if tokens[engine] == longest]
+            allowed = [engine for engine in tokens if load[engine] <= limit + (8 if holders == [engine] else 1)]
+
+            # 4. Take the longest match.
+            engine = max(allowed, key=lambda engine: (tokens[engine], -load[engine], random.random()))
+            load[engine] += 1
+            self.sent_to.update(dict.fromkeys(keys, engine))
+        return Choice(engine, keys)
+
+    def finish(self, choice: Choice) -> None:
+        with self.lock:
+            self.open_requests[choice.engine] -= 1
+            for key in choice.keys:
+                self.sent_to.pop(key, None)
+
+
+def route_keys(scores: kvatlas.Scores) -> tuple[list[str], int]:
+    """The prompt's block keys and their block size. There are none before the model's first KV event."""
+    if not scores.route_keys:
+        return [], 0
+    return scores.route_keys[0]["keys"], scores.route_keys[0]["block_size"]
+
 
 class Scheduler:
-    def __init__(self, url, model, engines):
-        self.scorer = kvatlas.Client(url, timeout=0.5)
-        self.model = model
-        self.waiting = dict.fromkeys(engines, 0)  # Tokens that each engine has yet to read.
+    """Threads may share it. `options` are those of `kvatlas.Client`. Assign the ready engines to `engines`."""
 
-    def pick(self, prompt):
-        """The engine, and the tokens to take off `waiting` when it answers."""
-        new = dict.fromkeys(self.waiting, len(prompt) // 4)
+    def __init__(self, url: str, model: str, engines: list[str], **options: Any) -> None:
+        self.scorer = kvatlas.Client(url, **{"timeout": TIMEOUT_SECONDS, **options})
+        self.model = model
+        self.engines = engines
+        self.rule = Rule()
+
+    def pick(self, **prompt: Any) -> Choice:
+        """Takes the prompt as `Client.score` does."""
+        # A result repeats a candidate that is a URL, however the index names that engine.
+        names = {engine if "://" in engine else f"http://{engine}": engine for engine in self.engines}
+        tokens = dict.fromkeys(names.values(), 0)
         try:
-            scores = self.scorer.score(self.model, text=prompt, candidates=list(new))
-            new = dict.fromkeys(new, scores.prompt_tokens)
-            for held in reversed(scores.endpoints):  # The best of an engine's ranks counts.
-                new[held.address] = scores.prompt_tokens - held.reusable_tokens
+            scores = self.scorer.score(self.model, candidates=list(names), include_route_keys=True, **prompt)
         except kvatlas.Error as error:
-            print(f"by load alone: {error}", file=sys.stderr)
-        engine = min(self.waiting, key=lambda name: self.waiting[name] + new[name])
-        self.waiting[engine] += new[engine]
-        return engine, new[engine]
+            logging.warning("choosing by load alone: %s", error)
+            return self.rule.choose(tokens, 0, [], 0)
+
+        for result in scores.endpoints:
+            if engine := names.get(result.candidate or ""):
+                tokens[engine] = max(tokens[engine], result.weighted_tokens)
+        return self.rule.choose(tokens, scores.prompt_tokens or 0, *route_keys(scores))
+
+    def finish(self, choice: Choice) -> None:
+        """Call it once for each choice, when the response has ended or failed."""
+        self.rule.finish(choice)
 
 
 if __name__ == "__main__":
     scheduler = Scheduler(sys.argv[1], sys.argv[2], sys.argv[3:])
     for line in sys.stdin:
-        print(*scheduler.pick(line.rstrip("\n")))
+        print(scheduler.pick(text=line.rstrip("\n")).engine, flush=True)

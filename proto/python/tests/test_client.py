@@ -115,7 +115,16 @@ class Fleet(unittest.TestCase):
     def test_the_scheduler_spreads_what_nobody_holds(self):
         engines = [self.fleet["endpoint"], "10.9.8.8:8000"]
         lines = self.example("scheduler.py", *engines, prompts="one two three\nfour five six\n")
-        self.assertEqual([line.split()[0] for line in lines], engines)
+        self.assertCountEqual(lines, engines)
+
+    def test_the_scheduler_finds_the_holder(self):
+        sys.path.insert(0, str(EXAMPLES))
+        from scheduler import Scheduler
+
+        engines = [self.fleet["endpoint"], *(f"10.9.8.{number}:8000" for number in range(7))]
+        for _ in range(5):
+            scheduler = Scheduler(self.fleet["url"], self.model, engines, timeout=60)
+            self.assertEqual(scheduler.pick(chat=self.fleet["chat"]).engine, self.fleet["endpoint"])
 
     def test_the_batch_puts_common_beginnings_together(self):
         lines = self.example("batch.py", prompts="a cat\n\nthe dog\na cat sleeps\n")

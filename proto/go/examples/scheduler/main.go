@@ -1,0 +1,125 @@
+// This scheduler is a reverse proxy for chat completions. It chooses engines by the rule in rule.go.
+//
+//	go run ./examples/scheduler -scorers localhost:50051 -insecure http://10.0.0.1:8000 http://10.0.0.2:8000
+//
+// Name each data-parallel rank of an engine by itself, as in http://10.0.0.1:8000#1.
+package main
+
+import (
+	"bytes"
+	"context"
+	"flag"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"strings"
+	"time"
+
+	"example.com/kvatlas"
+	"google.golang.org/grpc"
+)
+
+const maxBodyBytes = 64 << 20
+
+type scheduler struct {
+	scorer kvatlas.ScorerClient
+	rule   *rule
+	// Base URLs. A result repeats such a candidate, however the index names that engine.
+	engines []string
+	proxies map[string]http.Handler
+}
+
+func main() {
+	var config kvatlas.Config
+	listen := flag.String("listen", "127.0.0.1:8080", "the address for clients")
+	scorers := flag.String("scorers", "localhost:50051", "the gRPC target of the scorers")
+	flag.StringVar(&config.ServerName, "server-name", "", "a name in the scorers' certificate")
+	flag.StringVar(&config.CAFile, "ca", "", "the file of their certificate authority")
+	flag.StringVar(&config.TokenFile, "token-file", "", "the file of the bearer token")
+	flag.BoolVar(&config.Insecure, "insecure", false, "call the scorers without TLS")
+	flag.DurationVar(&config.Timeout, "timeout", 500*time.Millisecond, "the longest wait for a score")
+	flag.Parse()
+	if flag.NArg() == 0 {
+		log.Fatal("found no engine; expected their URLs after the flags")
+	}
+
+	options, err := kvatlas.DialOptions(config)
+	if err != nil {
+		log.Fatal(err)
+	}
+	conn, err := grpc.NewClient(*scorers, options...)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	s := &scheduler{scorer: kvatlas.NewScorerClient(conn), rule: newRule(), proxies: map[string]http.Handler{}}
+	for _, engine := range flag.Args() {
+		if err := s.add(engine); err != nil {
+			log.Fatal(err)
+		}
+	}
+	http.Handle("POST /v1/chat/completions", s)
+	log.Fatal(http.ListenAndServe(*listen, nil))
+}
+
+func (s *scheduler) add(engine string) error {
+	if !strings.Contains(engine, "://") {
+		engine = "http://" + engine
+	}
+	address, err := url.Parse(engine)
+	if err != nil {
+		return err
+	}
+
+	s.engines = append(s.engines, engine)
+	s.proxies[engine] = &httputil.ReverseProxy{Rewrite: func(request *httputil.ProxyRequest) {
+		request.SetURL(&url.URL{Scheme: address.Scheme, Host: address.Host})
+		if rank := address.Fragment; rank != "" {
+			request.Out.Header.Set("x-data-parallel-rank", rank)
+		}
+	}}
+	return nil
+}
+
+func (s *scheduler) ServeHTTP(response http.ResponseWriter, request *http.Request) {
+	body, err := io.ReadAll(http.MaxBytesReader(response, request.Body, maxBodyBytes))
+	if err != nil {
+		http.Error(response, err.Error(), http.StatusBadRequest)
+		return
+	}
+	request.Body = io.NopCloser(bytes.NewReader(body))
+
+	choice := s.pick(request.Context(), body)
+	defer s.rule.finish(choice)
+	s.proxies[choice.engine].ServeHTTP(response, request)
+}
+
+func (s *scheduler) pick(ctx context.Context, body []byte) choice {
+	response, err := s.scorer.Score(ctx, &kvatlas.ScoreRequest{
+		Input:            &kvatlas.ScoreRequest_Chat{Chat: body},
+		Candidates:       s.engines,
+		IncludeRouteKeys: true,
+	})
+	if err != nil {
+		log.Print("choosing by load alone: ", err)
+	}
+
+	tokens := map[string]uint32{}
+	for _, engine := range s.engines {
+		tokens[engine] = 0
+	}
+	for _, result := range response.GetEndpoints() {
+		if best, isEngine := tokens[result.Candidate]; isEngine {
+			tokens[result.Candidate] = max(best, result.GetWeightedTokens())
+		}
+	}
+
+	// There are no keys before the model's first KV event.
+	var keys *kvatlas.RouteKeys
+	if lists := response.GetRouteKeys(); len(lists) > 0 {
+		keys = lists[0]
+	}
+	return s.rule.choose(tokens, response.GetPromptTokens(), keys)
+}
