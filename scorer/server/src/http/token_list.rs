@@ -9,6 +9,10 @@ use std::ops::Range;
 
 use super::decimals;
 
+/// The ids in base64. A valid body with this member has no list, and skipping the text takes as long as
+/// parsing it.
+const PACKED_FIELD: &[u8] = b"token_ids_le";
+
 /// The ids, and the list's byte range in the body, brackets included.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TokenList {
@@ -23,6 +27,10 @@ pub(super) fn find(body: &[u8], field: &str) -> Option<TokenList> {
     reader.expect(b'{')?;
     loop {
         let name = reader.plain_string()?;
+        if name == PACKED_FIELD {
+            return None;
+        }
+
         reader.expect(b':')?;
         reader.skip_whitespace();
         if name == field.as_bytes() {
@@ -152,6 +160,15 @@ mod tests {
         let body = "{\"a\":-1.5e3, \"b\":null,\n\"token_ids\": [1, 2 ] , \"c\":[3]}";
         let found = find(body.as_bytes(), "token_ids").unwrap();
         assert_eq!(&body[found.range], "[1, 2 ]");
+    }
+
+    #[test]
+    fn token_list_search_ends_at_packed_ids() {
+        assert_eq!(
+            list(r#"{"other":"AQAAAA==","token_ids":[1]}"#),
+            Some(vec![1])
+        );
+        assert_eq!(list(r#"{"token_ids_le":"AQAAAA==","token_ids":[1]}"#), None);
     }
 
     #[test]
