@@ -27,7 +27,11 @@ CLOSED_PORT = 8997
 BLOCK_BYTES = 1_474_560
 WARM_ENGINES = ("vllm-wrapped", "vllm-no-replay", "sglang-wrapped", "sglang-no-replay")
 SGL_ROUTER_ENGINES = ("sglang-paged-a", "sglang-paged-b")
+SGL_ROUTER_ENGINES_WITH_RANKS = ("sglang-ranks-a", "sglang-ranks-b")
+# These have no replay. The keys are the tokens of a page.
+SGL_ROUTER_WARM_ENGINES = {16: ("sglang-warm-a", "sglang-warm-b"), 1: ("sglang-unpaged-a", "sglang-unpaged-b")}
 PAGE_TOKENS = 16
+RANKS = 2
 # The messages in a replay that has wrapped around.
 WRAPPED_STEPS = 4
 # By default, vLLM takes nearly all memory, binds itself to the cores, and sends usage statistics to its makers.
@@ -103,12 +107,23 @@ def with_vision(installation: Installation) -> list[Server]:
 def for_sgl_router(installation: Installation) -> list[Server]:
     """The model is narrow, because only the engines' caches matter."""
     home = hub_home(installation, "narrow", template_with_tools(), is_narrow=True)
-    engines = []
-    for number, name in enumerate(SGL_ROUTER_ENGINES):
-        server = sglang(installation, name, 8003 + number, fixed_ports(5577 + 10 * number))
-        server.command += ["--page-size", str(PAGE_TOKENS), "--load-format", "dummy"]
-        server.environment = {**server.environment, "HF_HOME": str(home)}
-        engines.append(server)
+    # Without a list of cores for each rank, SGLang wants a NUMA node for each.
+    bound_threads = {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(["0"] * RANKS)}
+
+    def pair(names: tuple[str, str], page_tokens: int, ranks: int = 1, has_replay: bool = True) -> list[Server]:
+        engines = []
+        for number, name in enumerate(names):
+            port = 5577 + 10 * number
+            replay = {"replay_endpoint": f"tcp://*:{port + ranks}"} if has_replay else {}
+            server = sglang(installation, name, 8003 + number, {"endpoint": f"tcp://*:{port}", **replay})
+            server.command += f"--page-size {page_tokens} --dp-size {ranks} --load-format dummy".split()
+            server.environment = {**server.environment, "HF_HOME": str(home), **(bound_threads if ranks > 1 else {})}
+            engines.append(server)
+        return engines
+
+    engines = pair(SGL_ROUTER_ENGINES, PAGE_TOKENS) + pair(SGL_ROUTER_ENGINES_WITH_RANKS, PAGE_TOKENS, RANKS)
+    for page_tokens, names in SGL_ROUTER_WARM_ENGINES.items():
+        engines += pair(names, page_tokens, has_replay=False)
     return engines
 
 

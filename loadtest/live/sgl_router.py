@@ -29,11 +29,11 @@ CONVERSATIONS = 20
 SYSTEM_PROMPT = list(range(100, 140))
 
 
-def page_hashes(tokens: list[int]) -> list[int]:
+def page_hashes(tokens: list[int], page_tokens: int) -> list[int]:
     """The router also hashes a last page that is not full."""
     hashes, digest = [], b""
-    for start in range(0, len(tokens), PAGE_TOKENS):
-        page = tokens[start : start + PAGE_TOKENS]
+    for start in range(0, len(tokens), page_tokens):
+        page = tokens[start : start + page_tokens]
         digest = hashlib.sha256(digest + struct.pack(f"<{len(page)}I", *page)).digest()
         hashes.append(int.from_bytes(digest[:8], "big", signed=True))
     return hashes
@@ -45,13 +45,30 @@ def numbered_fields(message: bytes) -> list[tuple[int, Any]]:
 
 
 def match_prefix(channel: grpc.Channel, hashes: list[int]) -> dict[str, int]:
-    """The matched pages by the workers' URLs."""
+    """The matched pages by the workers' URLs. As in the router, the first match of a URL counts."""
     # Packed numbers in field 1 are encoded like bytes in field 1.
     request = wrappers_pb2.BytesValue(value=struct.pack(f"<{len(hashes)}q", *hashes))
     answer = channel.unary_unary(METHOD)(request.SerializeToString(), timeout=TIMEOUT_SECONDS)
 
     matches = [dict(numbered_fields(data)) for number, data in numbered_fields(answer) if number == 1]
-    return {match[1].decode(): match[2] for match in matches}
+    return {match[1].decode(): match[2] for match in reversed(matches)}
+
+
+def matched_tokens(channel: grpc.Channel, tokens: list[int], page_tokens: int, counts: Counter[str]) -> Counter[str]:
+    """By the engines' addresses. Asks again where the router would route by load, as on a busy machine."""
+
+    def answers() -> list[dict[str, int]]:
+        counts["calls"] += 1
+        try:
+            return [match_prefix(channel, page_hashes(tokens, page_tokens))]
+        except grpc.RpcError as error:
+            if error.code().name not in ROUTED_BY_LOAD:
+                raise Failure(f"sgl-router would fail a request: {error}") from error
+            counts[f"calls repeated after {error.code().name}"] += 1
+            return []
+
+    [pages] = wait_for("an answer for sgl-router", answers)
+    return Counter({url.removeprefix("http://"): count * page_tokens for url, count in pages.items()})
 
 
 @dataclass
@@ -100,20 +117,7 @@ class Router:
         )
 
     def _matched_tokens(self, channel: grpc.Channel, engine: Server, tokens: list[int]) -> int:
-        """Asks again where the router would route by load, because a busy machine can miss the timeout."""
-
-        def answers() -> list[dict[str, int]]:
-            self.counts["calls"] += 1
-            try:
-                return [match_prefix(channel, page_hashes(tokens))]
-            except grpc.RpcError as error:
-                if error.code().name not in ROUTED_BY_LOAD:
-                    raise Failure(f"sgl-router would fail a request: {error}") from error
-                self.counts[f"calls repeated after {error.code().name}"] += 1
-                return []
-
-        [pages] = wait_for("an answer for sgl-router", answers)
-        return pages.get(f"http://{engine.address}", 0) * PAGE_TOKENS
+        return matched_tokens(channel, tokens, PAGE_TOKENS, self.counts)[engine.address]
 
 
 def is_leader(server: Server) -> bool:

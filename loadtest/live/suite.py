@@ -16,6 +16,7 @@ import real_text
 import rolling_update
 import scenarios
 import sgl_router
+import sgl_router_chats
 import sglang_apart
 import streams
 import transfers
@@ -43,6 +44,7 @@ SCENARIOS = {
     **pictures.SCENARIOS,
     **real_text.SCENARIOS,
     **sgl_router.SCENARIOS,
+    **sgl_router_chats.SCENARIOS,
     **warm.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,
