@@ -2,13 +2,14 @@
 
 import asyncio
 import gc
+import json
 import sys
-from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
+import meteorjson
 from fastapi import Request
 from pydantic import ValidationError
 from sglang.srt import runtime_context
@@ -105,10 +106,14 @@ async def render(model: Path) -> list[Json]:
     for request in requests_for(model.name):
         parse, handle = routes[request["path"]]
         is_harmony = responses.use_harmony and parse is ResponsesRequest
-        body = {key: value for key, value in deepcopy(request["body"]).items() if not key.startswith("stream")}
+        body = {key: value for key, value in request["body"].items() if not key.startswith("stream")}
         try:
+            # SGLang's parser rounds integers beyond 64 bits, and refuses NaN.
+            body = meteorjson.loads(json.dumps(body))
             refusal = await handle(parse(**body), Request({"type": "http", "headers": [], "path": request["path"]}))
             print(f"{model.name} refuses {request['case']}: {refusal.body[:300]}", file=sys.stderr)
+        except json.JSONDecodeError as error:
+            print(f"{model.name} refuses {request['case']}: {error}", file=sys.stderr)
         except ValidationError as error:
             print(f"{model.name} refuses {request['case']}: {error.errors()[0]['msg']}", file=sys.stderr)
         except Rendered as prompt:

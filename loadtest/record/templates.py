@@ -93,8 +93,12 @@ def model_folder(recording: Path) -> Path:
 
 def requests_for(model: str) -> Iterator[Json]:
     """The common requests, and the further ones of SGLang's recording."""
+    requests = read_lines(PUBLISHED / "requests.jsonl") + read_lines(SGLANG_RECORDING)
+    if model == "inputs":
+        requests += read_lines(PUBLISHED / "unusual.jsonl")
+
     seen = []
-    for request in read_lines(PUBLISHED / "requests.jsonl") + read_lines(SGLANG_RECORDING):
+    for request in requests:
         required = {"max_tokens": 2048} if request["path"] == "/v1/messages" else {}
         body = required | request["body"] | {"model": model}
         if (request["case"], body) not in seen:

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import sys
 from argparse import Namespace
 from functools import partial
@@ -49,7 +50,9 @@ async def render(arguments: Namespace, model: str) -> list[tuple[Json, list[int]
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
         for request in requests_for(model):
-            answer = await client.post(request["path"] + "/render", json=request["body"])
+            # httpx would refuse to write NaN.
+            body, headers = json.dumps(request["body"]), {"content-type": "application/json"}
+            answer = await client.post(request["path"] + "/render", content=body, headers=headers)
             if answer.is_success:
                 rendered.append((request, answer.json()["token_ids"]))
             else:

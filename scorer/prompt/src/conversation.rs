@@ -219,7 +219,13 @@ pub(crate) fn with_joined_system(mut messages: Vec<Message>, into_one: bool) -> 
     joined
 }
 
-/// A field that is passed on if it is there.
-fn field(name: &'static str, json: Option<serde_json::Value>) -> Option<(&'static str, Value)> {
-    json.map(|json| (name, from_json(json)))
+/// Those of a message's fields that are there, as the template reads them.
+fn given_fields(
+    fields: impl IntoIterator<Item = (&'static str, Option<serde_json::Value>)>,
+    engine: Engine,
+) -> Vec<(&'static str, Value)> {
+    fields
+        .into_iter()
+        .filter_map(|(name, json)| Some((name, from_json(json?, engine))))
+        .collect()
 }

@@ -65,7 +65,7 @@ pub(crate) fn render(
         "keeps_empty_reasoning": options.engine.since(0, 35, 0),
         "items": parts.interface == ChatApiKind::Responses,
     });
-    let escaped = template.run(from_json(variables), 0)?;
+    let escaped = template.run(from_json(variables, options.engine), 0)?;
     Ok(unescape(&escaped))
 }
 

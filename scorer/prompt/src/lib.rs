@@ -31,7 +31,7 @@ mod values;
 pub use causes::with_causes;
 pub use engine::{Engine, EngineNameParseError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
-pub use json::JsonError;
+pub use json::{JsonError, json_text, parse_json, to_standard_json};
 pub use library::{
     LOAD_MAX, LibraryError, LibrarySettings, LoadStallReason, LoadedModel, ModelLibrary,
     ModelLocation, ModelReloadReport, ModelSource, UnlistedModelPolicy,
@@ -41,7 +41,7 @@ pub use model::{HybridLayerKind, LoadError, Model, ModelFiles, PartlyTokenizedPr
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest,
-    PartlyParsedChatBody, PromptLogprobsFlags, TokenizeOptions, TruncationTarget,
+    PartlyParsedChatBody, PromptLogprobs, TokenizeOptions, TruncationTarget,
     UntokenizedPromptBytes,
 };
 pub use render::{RenderError, Template, TemplateCompileError};

@@ -316,6 +316,7 @@ impl Model {
             template,
             ..
         } = request;
+        parts.check_variables().map_err(PromptError::Body)?;
 
         // An empty list in a chat counts as no tools. vLLM 0.26 to 0.32 refuse such a chat.
         if parts.interface == ChatApiKind::Completions

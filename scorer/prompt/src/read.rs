@@ -3,9 +3,9 @@
 //! The other fields (sampling, streaming, tracing) do not change the prompt's tokens, and are not
 //! read.
 //!
-//! Some bodies that an engine refuses are accepted here: a user's message with null content, parts
-//! of other APIs in a chat, no messages, multimodal items for a text model, an empty prompt, and a
-//! `suffix` for other models than DeepSeek V4.
+//! A body is refused only if both vLLM and SGLang refuse it, if it exceeds a limit, or if its prompt
+//! cannot be known here. So some bodies that an engine refuses are accepted: for example, those with an
+//! invalid value in a field that the other engine ignores.
 
 mod body;
 mod chat;
@@ -21,7 +21,7 @@ mod tools;
 
 pub use body::{ChatApiKind, PartlyParsedChatBody};
 pub use chat::ChatRequest;
-pub(crate) use chat::ChatTemplateFields;
+pub(crate) use chat::{ChatTemplateFields, effort_text};
 pub use completion::{CompletionPrompt, CompletionRequest};
 pub(crate) use message::{Content, Message, Part, without_billing_line};
 pub use plain::UntokenizedPromptBytes;
@@ -78,23 +78,31 @@ pub(crate) struct CommonRequestFields {
     pub(crate) salt: Option<CacheSalt>,
     pub(crate) tokenize: TokenizeOptions,
     pub(crate) lora_path: Option<String>,
-    pub(crate) prompt_logprobs: PromptLogprobsFlags,
+    pub(crate) prompt_logprobs: PromptLogprobs,
 }
 
 /// Whether a request asks for the log probabilities of its prompt's tokens, as each engine reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PromptLogprobsFlags {
+pub struct PromptLogprobs {
     vllm: bool,
     sglang: bool,
+    /// The field `kvatlas_reuse_limit`, which no engine reads. The picker sets it in the completion that
+    /// it makes of a request for an engine's native route.
+    native_limit: Option<u32>,
 }
 
-impl PromptLogprobsFlags {
-    /// Whether the engine computes the whole prompt for the log probabilities, whatever its cache
-    /// holds.
-    pub fn bypass_cache_of(self, engine: Engine) -> bool {
-        match engine {
+impl PromptLogprobs {
+    /// The most tokens that the engine takes from its cache, because it computes the others for their
+    /// log probabilities. `None` if there is no such limit.
+    pub fn reuse_limit(self, engine: Engine) -> Option<u32> {
+        let computes_all = match engine {
             Engine::Vllm(_) => self.vllm,
             Engine::Sglang(_) => self.sglang,
+        };
+        if computes_all {
+            Some(0)
+        } else {
+            self.native_limit
         }
     }
 }
@@ -135,14 +143,8 @@ pub enum BodyError {
         count: usize,
         limit: usize,
     },
-    #[error("{path}: {reason}")]
-    Conflict { path: String, reason: &'static str },
-    #[error(
-        "{path}: a part of type {kind:?} takes a number of tokens that only the engine knows; \
-         send the prompt's token ids together with its multimodal items (identifier, offset, \
-         length) instead"
-    )]
-    MediaNeedsTokens { path: String, kind: String },
+    #[error("chat_template_kwargs.{name}: the engine sets this itself; use the body's own field")]
+    ReservedVariable { name: &'static str },
     #[error(
         "previous_response_id: the earlier turns are known only to the engine that keeps them; \
          send the request there, or the whole conversation as input"

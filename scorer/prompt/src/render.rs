@@ -175,7 +175,7 @@ impl Template {
         let messages = conversation.take_messages();
 
         // Of two variables with the same name, the later one counts.
-        let converted = |(name, json)| (name, from_json(json));
+        let converted = |(name, json)| (name, from_json(json, options.engine));
         let mut variables: Vec<(String, Value)> = model.special_tokens.clone();
         variables.extend(
             options
@@ -245,7 +245,10 @@ impl Template {
             return run(Value::from(()));
         };
 
-        let tools: Value = tools.into_iter().map(from_json).collect();
+        let tools: Value = tools
+            .into_iter()
+            .map(|tool| from_json(tool, engine))
+            .collect();
         let result = run(tools.clone());
         if result.is_ok() || !matches!(engine, Engine::Sglang(_)) {
             return result;

@@ -403,7 +403,15 @@ pub(crate) fn model_in_body(input: &Input) -> Option<String> {
         Input::Chat(body)
         | Input::Completion(body)
         | Input::Responses(body)
-        | Input::Messages(body) => Some(serde_json::from_slice::<Body>(body).ok()?.model),
+        | Input::Messages(body) => match serde_json::from_slice::<Body>(body) {
+            Ok(body) => Some(body.model),
+            // Engines also read bodies that this faster parser refuses.
+            Err(_) => Some(
+                scorer_prompt::parse_json(body).ok()?["model"]
+                    .as_str()?
+                    .to_owned(),
+            ),
+        },
         Input::Text(_) | Input::Tokens(_) | Input::Keys(_) => None,
     }
 }

@@ -6,12 +6,13 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{
-    ChatConversionRules, Conversation, PromptEnding, Turn, TurnContent, field, sglang_models,
-    text_part, tool_reference_part,
+    ChatConversionRules, Conversation, PromptEnding, Turn, TurnContent, given_fields,
+    sglang_models, text_part, tool_reference_part,
 };
 use crate::engine::Engine;
 use crate::read::{
     ChatApiKind, ChatTemplateFields, Content, Message, Part, Tool, ToolCall, ToolChoice,
+    effort_text,
 };
 use crate::serving::{ContentFormat, ModelFamily};
 
@@ -88,7 +89,7 @@ fn variables(parts: &mut ChatTemplateFields, rules: ChatConversionRules<'_>) -> 
 
 /// The reasoning effort, and whether thinking is switched on or off.
 fn effort_and_thinking(parts: &ChatTemplateFields, engine: Engine) -> (Option<Json>, Option<bool>) {
-    let mut effort = parts.reasoning_effort.clone().map(Json::String);
+    let effort = parts.reasoning_effort.as_deref().map(normalized_effort);
     if parts.interface == ChatApiKind::Messages {
         return (effort, None);
     }
@@ -105,11 +106,8 @@ fn effort_and_thinking(parts: &ChatTemplateFields, engine: Engine) -> (Option<Js
             .into_iter()
             .find(|value| !value.is_null())
     });
-    match nested_effort {
-        Some(nested) if nested == "off" => effort = Some("none".into()),
-        Some(nested) => effort = Some(nested.clone()),
-        None => {}
-    }
+    let nested_effort = nested_effort.and_then(effort_text);
+    let effort = nested_effort.as_deref().map(normalized_effort).or(effort);
 
     let by_type = thinking_field("type").map(|kind| kind != "disabled");
     let by_effort = match &effort {
@@ -121,6 +119,15 @@ fn effort_and_thinking(parts: &ChatTemplateFields, engine: Engine) -> (Option<Js
         reasoning["enabled"] == true || reasoning["enable"] == true || thinking.is_some();
     let by_flag = is_enabled.then_some(true);
     (effort, by_type.or(by_effort).or(by_flag))
+}
+
+/// An effort is a name or a float, which may be given as a text.
+fn normalized_effort(effort: &str) -> Json {
+    match effort.parse::<f64>() {
+        Ok(share) => share.into(),
+        Err(_) if effort == "off" => "none".into(),
+        Err(_) => effort.into(),
+    }
 }
 
 /// Handles a final text message of the assistant. The message is removed if the prompt is to
@@ -170,6 +177,7 @@ fn thinking_of(content: &Content) -> Option<Json> {
 }
 
 fn turn(mut message: Message, rules: ChatConversionRules<'_>) -> Turn {
+    message.role.make_ascii_lowercase();
     if message.reasoning_content.is_none() && rules.options.engine.since(1, 0, 0) {
         let reasoning = message.reasoning.take();
         message.reasoning_content = reasoning.or_else(|| thinking_of(&message.content));
@@ -183,14 +191,14 @@ fn turn(mut message: Message, rules: ChatConversionRules<'_>) -> Turn {
             .filter(|calls| !calls.is_empty() || rules.options.engine.since(1, 0, 0))
             .map(|calls| calls.into_iter().map(call).collect());
         let fields = [
-            field("tool_call_id", message.tool_call_id),
-            field("name", message.name.map(Json::String)),
-            field("phase", message.phase.map(Json::String)),
-            field("reasoning_content", message.reasoning_content),
-            field("tool_calls", calls),
-            field("tools", message.tools),
+            ("tool_call_id", message.tool_call_id),
+            ("name", message.name.map(Json::String)),
+            ("phase", message.phase.map(Json::String)),
+            ("reasoning_content", message.reasoning_content),
+            ("tool_calls", calls),
+            ("tools", message.tools),
         ];
-        fields.into_iter().flatten().collect()
+        given_fields(fields, rules.options.engine)
     };
 
     Turn {
@@ -248,7 +256,11 @@ fn call(call: ToolCall) -> Json {
 
 /// A tool with the fields that SGLang knows.
 fn definition(tool: Tool, engine: Engine) -> Json {
-    let Tool { function, extra } = tool;
+    let Tool {
+        kind,
+        function,
+        extra,
+    } = tool;
     let mut known = known_function_fields(&function, engine);
 
     // A function without a `defer_loading` of its own inherits the tool's.
@@ -265,7 +277,7 @@ fn definition(tool: Tool, engine: Engine) -> Json {
     }
 
     let mut fields = Map::new();
-    fields.insert("type".to_owned(), json!("function"));
+    fields.insert("type".to_owned(), kind.unwrap_or_else(|| json!("function")));
     fields.insert("function".to_owned(), Json::Object(known));
     if knows_deferral && (!outer_deferred.is_null() || !engine.since(1, 0, 0)) {
         fields.insert("defer_loading".to_owned(), outer_deferred);

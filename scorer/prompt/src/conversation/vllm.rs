@@ -9,7 +9,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::{
     CONTINUE_TAG, ChatConversionRules, Conversation, MultimodalRenderMode, PromptEnding, Turn,
-    TurnContent, field, text_part, tool_reference_part, with_joined_system,
+    TurnContent, given_fields, text_part, tool_reference_part, with_joined_system,
 };
 use crate::engine::Engine;
 use crate::read::{
@@ -126,19 +126,19 @@ fn turn(message: Message, interface: ChatApiKind, rules: ChatConversionRules<'_>
     });
     let reasoning = message.reasoning.or(message.reasoning_content);
     let fields = [
-        field("tool_calls", calls),
-        field("reasoning", reasoning.clone()),
-        field("reasoning_content", reasoning),
-        field("tool_call_id", message.tool_call_id),
-        field("name", message.name.map(Json::String)),
-        field("task", message.task.map(Json::String)),
-        field("tools", message.tools),
+        ("tool_calls", calls),
+        ("reasoning", reasoning.clone()),
+        ("reasoning_content", reasoning),
+        ("tool_call_id", message.tool_call_id),
+        ("name", message.name.map(Json::String)),
+        ("task", message.task.map(Json::String)),
+        ("tools", message.tools),
     ];
 
     Turn {
         role: message.role,
         content,
-        fields: fields.into_iter().flatten().collect(),
+        fields: given_fields(fields, engine),
     }
 }
 
@@ -331,6 +331,7 @@ fn definition(tool: Tool, engine: Engine) -> Json {
     let Tool {
         mut function,
         mut extra,
+        ..
     } = tool;
 
     let mut known = Map::new();

@@ -181,14 +181,6 @@ impl ChatErrorJsonPaths {
         }
     }
 
-    pub(super) fn reasoning_effort(&self) -> &'static str {
-        match self.interface {
-            ChatApiKind::Completions => "reasoning_effort",
-            ChatApiKind::Responses => "reasoning.effort",
-            ChatApiKind::Messages => "output_config.effort",
-        }
-    }
-
     fn read<T>(&self, path: Path<'_>, read: impl FnOnce(Path<'_>) -> T) -> T {
         match self.interface {
             ChatApiKind::Completions => read(path),

@@ -3,10 +3,10 @@
 use serde_json::{Map, Value};
 
 use super::body::ChatErrorJsonPaths;
-use super::fields::{ObjectFields, Path, bad_value, wrong_type};
+use super::fields::{ObjectFields, Path, within};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
-use super::{BodyError, ChatApiKind, CommonRequestFields, PromptLogprobsFlags};
+use super::{BodyError, ChatApiKind, CommonRequestFields, PromptLogprobs};
 use crate::limits::RequestLimits;
 
 /// A `/v1/chat/completions` body, as far as it decides the prompt.
@@ -30,6 +30,7 @@ pub(crate) struct ChatTemplateFields {
     pub(crate) add_generation_prompt: bool,
     pub(crate) continue_final_message: bool,
     pub(crate) documents: Option<Value>,
+    /// A name, or the text of a number.
     pub(crate) reasoning_effort: Option<String>,
     /// Whether a `/v1/messages` body asks for no thinking.
     pub(crate) thinking_off: bool,
@@ -65,6 +66,28 @@ impl ChatTemplateFields {
             .iter()
             .any(|message| message.content.is_multimodal())
     }
+
+    /// Refuses variables that the engine sets itself. It depends on the engine and its flags whether
+    /// they replace its own.
+    pub(crate) fn check_variables(&self) -> Result<(), BodyError> {
+        const RESERVED: [&str; 5] = [
+            "chat_template",
+            "tokenize",
+            "messages",
+            "conversation",
+            "tools",
+        ];
+
+        let is_set = |name: &&str| {
+            self.variables
+                .get(*name)
+                .is_some_and(|value| !value.is_null())
+        };
+        match RESERVED.into_iter().find(is_set) {
+            Some(name) => Err(BodyError::ReservedVariable { name }),
+            None => Ok(()),
+        }
+    }
 }
 
 impl ChatRequest {
@@ -80,7 +103,7 @@ impl ChatRequest {
     ) -> Result<Self, BodyError> {
         let forwarded_ids = fields.forwarded_ids(limits)?;
         let common = fields.common(false)?;
-        let template = parse_template(&mut fields, limits)?;
+        let template = parse_template(&mut fields, limits);
         let messages = parse_messages(&mut fields, paths, limits)?;
         let tools = tools::definitions(&mut fields, paths, limits)?;
 
@@ -93,11 +116,14 @@ impl ChatRequest {
                 messages,
                 tools,
                 tool_choice: tools::choice(&mut fields),
-                add_generation_prompt: fields.bool("add_generation_prompt")?.unwrap_or(true),
-                continue_final_message: fields.bool("continue_final_message")?.unwrap_or(false),
+                add_generation_prompt: fields.bool("add_generation_prompt").unwrap_or(true),
+                continue_final_message: fields.bool("continue_final_message").unwrap_or(false),
                 documents: parse_documents(&mut fields, limits)?,
-                reasoning_effort: parse_reasoning_effort(&mut fields, paths)?,
-                variables: parse_variables(&mut fields)?,
+                reasoning_effort: fields
+                    .take("reasoning_effort")
+                    .as_ref()
+                    .and_then(effort_text),
+                variables: parse_variables(&mut fields),
                 sglang: SglangFields::parse(&mut fields),
             },
             template,
@@ -105,7 +131,7 @@ impl ChatRequest {
         })
     }
 
-    pub fn prompt_logprobs(&self) -> PromptLogprobsFlags {
+    pub fn prompt_logprobs(&self) -> PromptLogprobs {
         self.common.prompt_logprobs
     }
 
@@ -117,11 +143,11 @@ impl ChatRequest {
 fn parse_template(
     fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
-) -> Result<Option<Result<String, BodyError>>, BodyError> {
+) -> Option<Result<String, BodyError>> {
     // vLLM falls back to the model's template if this one is empty.
-    let template = match fields.string("chat_template")? {
-        Some(template) if !template.is_empty() => template,
-        _ => return Ok(None),
+    let template = match fields.take("chat_template")? {
+        Value::String(template) if !template.is_empty() => template,
+        _ => return None,
     };
 
     let checked = match limits.template_bytes {
@@ -133,7 +159,7 @@ fn parse_template(
         }),
         _ => Ok(template),
     };
-    Ok(Some(checked))
+    Some(checked)
 }
 
 fn parse_messages(
@@ -152,59 +178,30 @@ fn parse_messages(
         .collect()
 }
 
-/// Names that `chat_template_kwargs` cannot set, because the engine sets them.
-const RESERVED: [&str; 5] = [
-    "chat_template",
-    "tokenize",
-    "messages",
-    "conversation",
-    "tools",
-];
-
-fn parse_variables(fields: &mut ObjectFields<'_>) -> Result<Map<String, Value>, BodyError> {
-    let mut variables = fields.object("chat_template_kwargs")?.unwrap_or_default();
-    let path = Path::Root.field("chat_template_kwargs");
-    if let Some(name) = RESERVED.iter().find(|name| variables.contains_key(**name)) {
-        return Err(BodyError::Conflict {
-            path: path.field(name).to_string(),
-            reason: "the engine sets this itself; use the body's own field",
-        });
-    }
-
+fn parse_variables(fields: &mut ObjectFields<'_>) -> Map<String, Value> {
+    let Some(Value::Object(mut variables)) = fields.take("chat_template_kwargs") else {
+        return Map::new();
+    };
     variables.shift_remove("continue_final_message");
-    Ok(variables)
+    variables
 }
 
 fn parse_documents(
     fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<Option<Value>, BodyError> {
-    let Some(documents) = fields.array("documents", limits.items)? else {
+    let Some(Value::Array(documents)) = fields.take("documents") else {
         return Ok(None);
     };
-
-    let path = Path::Root.field("documents");
-    for (index, document) in documents.iter().enumerate() {
-        if !document.is_object() {
-            return Err(wrong_type(path.index(index), document, "an object"));
-        }
-    }
+    let documents = within(Path::Root.field("documents"), documents, limits.items)?;
     Ok(Some(Value::Array(documents)))
 }
 
-fn parse_reasoning_effort(
-    fields: &mut ObjectFields<'_>,
-    paths: &ChatErrorJsonPaths,
-) -> Result<Option<String>, BodyError> {
-    let known = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
-    let path = Path::Root.field(paths.reasoning_effort());
-    match fields.take("reasoning_effort") {
-        None => Ok(None),
-        Some(Value::String(effort)) if known.contains(&&*effort) => Ok(Some(effort)),
-        Some(Value::String(effort)) => {
-            let allowed = "none, minimal, low, medium, high, xhigh or max";
-            Err(bad_value(path, &effort, allowed))
-        }
-        Some(other) => Err(wrong_type(path, &other, "a string")),
+/// Any name is accepted, because engines differ in their names and add new ones.
+pub(crate) fn effort_text(effort: &Value) -> Option<String> {
+    match effort {
+        Value::String(name) => Some(name.clone()),
+        Value::Number(share) => Some(share.to_string()),
+        _ => None,
     }
 }

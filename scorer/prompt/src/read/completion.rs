@@ -3,8 +3,8 @@
 use proto_model::CacheSalt;
 use serde_json::Value;
 
-use super::fields::{ObjectFields, Path, bad_number, within, wrong_type};
-use super::{Body, BodyError, CommonRequestFields, PromptLogprobsFlags, TokenizeOptions};
+use super::fields::{ObjectFields, Path, bad_number, token_id_or_count, within, wrong_type};
+use super::{Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions};
 use crate::limits::RequestLimits;
 
 /// A `/v1/completions` body, as far as it decides the prompts.
@@ -29,18 +29,11 @@ impl CompletionRequest {
     pub fn of_body(body: Body<'_>, limits: &RequestLimits) -> Result<Self, BodyError> {
         let mut fields = ObjectFields::of_body(body, limits)?;
         let common = fields.common(true)?;
-        if fields.has("prompt_embeds") {
-            let kind = "prompt_embeds".to_owned();
-            return Err(BodyError::MediaNeedsTokens {
-                path: kind.clone(),
-                kind,
-            });
-        }
-
-        let Some(prompt) = fields.take("prompt") else {
-            return Err(fields.missing("prompt", ALLOWED));
+        let prompts = match fields.take("prompt") {
+            Some(prompt) => parse_prompts(prompt, limits)?,
+            None if fields.has("prompt_embeds") => Vec::new(),
+            None => return Err(fields.missing("prompt", ALLOWED)),
         };
-        let prompts = parse_prompts(prompt, limits)?;
         Ok(Self {
             common,
             prompts,
@@ -61,10 +54,11 @@ impl CompletionRequest {
         self.common.lora_path.as_deref()
     }
 
-    pub fn prompt_logprobs(&self) -> PromptLogprobsFlags {
+    pub fn prompt_logprobs(&self) -> PromptLogprobs {
         self.common.prompt_logprobs
     }
 
+    /// Empty if the body has only `prompt_embeds`.
     pub fn prompts(&self) -> &[CompletionPrompt] {
         &self.prompts
     }
@@ -98,6 +92,10 @@ fn parse_prompts(
         other => return Err(wrong_type(path, &other, ALLOWED)),
     };
 
+    // Engines read texts beside numbers as token ids too.
+    let has_ids = values
+        .iter()
+        .any(|value| value.is_number() || value.is_boolean());
     let mut budget = limits.token_ids;
     match values.first() {
         None => Err(BodyError::BadValue {
@@ -105,7 +103,7 @@ fn parse_prompts(
             found: "an empty array".to_owned(),
             allowed: ALLOWED,
         }),
-        Some(Value::Number(_)) => Ok(vec![parse_tokens(values, path, &mut budget, limits)?]),
+        Some(_) if has_ids => Ok(vec![parse_tokens(values, path, &mut budget, limits)?]),
         Some(_) => within(path, values, limits.prompts)?
             .into_iter()
             .enumerate()
@@ -157,7 +155,7 @@ fn parse_tokens(
 
     let mut tokens = Vec::with_capacity(count);
     for (index, value) in values.iter().enumerate() {
-        let Some(token) = value.as_u64().and_then(|value| u32::try_from(value).ok()) else {
+        let Some(token) = token_id_or_count(value) else {
             let allowed = "a token id, an integer from 0 to 4294967295";
             return Err(bad_number(path.index(index), value, allowed));
         };

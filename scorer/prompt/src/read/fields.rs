@@ -6,7 +6,7 @@ use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::{
-    Body, BodyError, CommonRequestFields, PromptLogprobsFlags, TokenizeOptions, TruncationTarget,
+    Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions, TruncationTarget,
 };
 use crate::json;
 use crate::limits::RequestLimits;
@@ -30,8 +30,8 @@ impl<'a> ObjectFields<'a> {
         }
 
         let parsed = match body.document {
-            Some(document) => json::exact(Value::Object(document), body.bytes),
-            None => json::parse(body.bytes),
+            Some(document) => Ok(json::exact(Value::Object(document), body.bytes)),
+            None => json::parse_json(body.bytes),
         };
         match parsed.map_err(BodyError::Json)? {
             Value::Object(map) => Ok(ObjectFields {
@@ -83,14 +83,9 @@ impl<'a> ObjectFields<'a> {
         }
     }
 
-    pub(super) fn bool(&mut self, name: &str) -> Result<Option<bool>, BodyError> {
-        let Some(value) = self.take(name) else {
-            return Ok(None);
-        };
-
-        boolean(&value)
-            .map(Some)
-            .ok_or_else(|| wrong_type(self.path.field(name), &value, "a boolean"))
+    /// `None` also for a value that is no boolean.
+    pub(super) fn bool(&mut self, name: &str) -> Option<bool> {
+        boolean(&self.take(name)?)
     }
 
     pub(super) fn string(&mut self, name: &str) -> Result<Option<String>, BodyError> {
@@ -131,9 +126,11 @@ impl<'a> ObjectFields<'a> {
             lora_path: self.lora_path().map(str::to_owned),
             prompt_logprobs: self.prompt_logprobs(is_completion),
             tokenize: TokenizeOptions {
-                add_special_tokens: self.bool("add_special_tokens")?.unwrap_or(is_completion),
-                truncate: self.truncate(is_completion)?,
-                truncate_right: self.truncate_right()?,
+                add_special_tokens: self.bool("add_special_tokens").unwrap_or(is_completion),
+                truncate: self.truncate(is_completion),
+                truncate_right: self
+                    .take("truncation_side")
+                    .is_some_and(|side| side == "right"),
             },
         })
     }
@@ -169,8 +166,8 @@ impl<'a> ObjectFields<'a> {
         name.filter(|name| !name.is_empty())
     }
 
-    fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobsFlags {
-        let echo = self.bool("echo") == Ok(Some(true));
+    fn prompt_logprobs(&mut self, is_completion: bool) -> PromptLogprobs {
+        let echo = self.bool("echo") == Some(true);
         let name = if is_completion {
             "logprobs"
         } else {
@@ -185,41 +182,36 @@ impl<'a> ObjectFields<'a> {
 
         // The count applies to the prompt only if the prompt is echoed.
         let count = if echo { count } else { None };
-        PromptLogprobsFlags {
+        PromptLogprobs {
             vllm: count.is_some() || self.has("prompt_logprobs"),
             sglang: is_completion && count.is_some_and(|count| count != 0),
+            native_limit: self
+                .take("kvatlas_reuse_limit")
+                .as_ref()
+                .and_then(token_id_or_count),
         }
     }
 
+    /// SGLang takes an empty salt as none, and a list with a salt for each prompt.
     pub(super) fn salt(&mut self) -> Result<Option<CacheSalt>, BodyError> {
-        match self.string("cache_salt")? {
-            Some(salt) if salt.is_empty() => Err(BodyError::BadValue {
-                path: "cache_salt".to_owned(),
-                found: "an empty string".to_owned(),
-                allowed: "a string of at least one character, or null",
-            }),
-            salt => Ok(salt.map(CacheSalt::new)),
-        }
-    }
-
-    fn truncate(&mut self, is_completion: bool) -> Result<Option<TruncationTarget>, BodyError> {
-        let name = "truncate_prompt_tokens";
-        let Some(value) = self.take(name) else {
+        let name = "cache_salt";
+        let Some(given) = self.take(name) else {
             return Ok(None);
         };
 
-        match integer(&value) {
-            Some(-1) => Ok(Some(TruncationTarget::ToContext {
+        match given.get(0).unwrap_or(&given).as_str() {
+            Some("") => Ok(None),
+            Some(salt) => Ok(Some(CacheSalt::new(salt.to_owned()))),
+            None => Err(wrong_type(self.path.field(name), &given, "a string")),
+        }
+    }
+
+    fn truncate(&mut self, is_completion: bool) -> Option<TruncationTarget> {
+        match integer(&self.take("truncate_prompt_tokens")?)? {
+            -1 => Some(TruncationTarget::ToContext {
                 output_tokens: self.output_tokens(is_completion),
-            })),
-            Some(count) if count >= 0 => Ok(Some(TruncationTarget::To(
-                usize::try_from(count).unwrap_or(usize::MAX),
-            ))),
-            _ => Err(bad_number(
-                self.path.field(name),
-                &value,
-                "-1 (what the context leaves) or an integer from 0",
-            )),
+            }),
+            count => usize::try_from(count).ok().map(TruncationTarget::To),
         }
     }
 
@@ -242,36 +234,28 @@ impl<'a> ObjectFields<'a> {
             given
         }
     }
-
-    fn truncate_right(&mut self) -> Result<bool, BodyError> {
-        match self.string("truncation_side")?.as_deref() {
-            None | Some("left") => Ok(false),
-            Some("right") => Ok(true),
-            Some(other) => Err(bad_value(
-                self.path.field("truncation_side"),
-                other,
-                "\"left\" or \"right\"",
-            )),
-        }
-    }
 }
 
 /// A boolean in any form that engines accept, including `1` and `"yes"`.
-fn boolean(value: &Value) -> Option<bool> {
+pub(super) fn boolean(value: &Value) -> Option<bool> {
     let text = value.as_str().map(str::to_ascii_lowercase);
-    match (value.as_bool(), integer(value), text.as_deref()) {
-        (Some(value), ..) => Some(value),
-        (_, Some(1), _) | (.., Some("true" | "t" | "yes" | "y" | "on")) => Some(true),
-        (_, Some(0), _) | (.., Some("false" | "f" | "no" | "n" | "off")) => Some(false),
+    match (integer(value), text.as_deref()) {
+        (Some(1), _) | (_, Some("true" | "t" | "yes" | "y" | "on")) => Some(true),
+        (Some(0), _) | (_, Some("false" | "f" | "no" | "n" | "off")) => Some(false),
         _ => None,
     }
 }
 
-/// An integer in any form that engines accept, including `24.0` and `"24"`.
+pub(super) fn token_id_or_count(value: &Value) -> Option<u32> {
+    u32::try_from(integer(value)?).ok()
+}
+
+/// An integer in any form that engines accept, including `24.0`, `"24"` and `true`.
 fn integer(value: &Value) -> Option<i64> {
     let whole =
         |number: f64| (number.fract() == 0.0 && number.abs() < 9e15).then_some(number as i64);
     match value {
+        Value::Bool(value) => Some(i64::from(*value)),
         Value::Number(number) => number.as_i64().or_else(|| whole(number.as_f64()?)),
         Value::String(text) => text
             .trim()

@@ -148,6 +148,7 @@ fn parse_content(
             }
             Ok(Content::Parts(parsed))
         }
+        Some(Value::Object(object)) if object.is_empty() => Ok(Content::Absent),
         Some(other) => Err(wrong_type(
             path,
             &other,
@@ -188,6 +189,7 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     let mut fields = ObjectFields::of(part, path)?;
     let kind = match fields.string("type")? {
         Some(kind) => kind,
+        None if fields.has("tool_reference") => "tool_reference".to_owned(),
         // A multimodal part may omit its type, which then follows from its field.
         None => match MULTIMODAL_PARTS.iter().find(|(name, _)| fields.has(name)) {
             Some((kind, _)) => (*kind).to_owned(),

@@ -124,6 +124,7 @@ fn push_blocks(messages: &mut Vec<Value>, role: String, blocks: Vec<Value>) {
             Some("redacted_thinking" | "tool_reference") => {}
             Some("tool_use") => calls.push(call(block)),
             Some("tool_result") if role == "user" => push_result(messages, block),
+            Some("tool_result") => parts.push(result_as_text(block)),
             // The engine refuses unknown blocks. Here, parsing the chat refuses them.
             _ => parts.push(block),
         }
@@ -165,11 +166,24 @@ pub(super) fn image(mut block: Value) -> Value {
 
 pub(super) fn call(mut block: Value) -> Value {
     let mut take = |name| block.get_mut(name).map(Value::take).unwrap_or_default();
+    let name = match take("name") {
+        Value::Null => "".into(),
+        name => name,
+    };
     json!({
         "id": take("id"),
         "type": "function",
-        "function": { "name": take("name"), "arguments": take("input") },
+        "function": { "name": name, "arguments": take("input") },
     })
+}
+
+/// A tool result outside a user's turn. One with a list of blocks stays an unknown part.
+fn result_as_text(block: Value) -> Value {
+    if block["content"].is_array() {
+        return block;
+    }
+    let text = block["content"].as_str().unwrap_or_default();
+    json!({ "type": "text", "text": format!("Tool result: {text}") })
 }
 
 /// A tool result becomes a `tool` message, and its images a `user` message.

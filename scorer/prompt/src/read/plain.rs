@@ -148,6 +148,7 @@ fn push_message(
 
     match fields.take("content") {
         None => {}
+        Some(Value::Object(object)) if object.is_empty() => {}
         Some(Value::String(text)) => {
             bytes.extend_from_slice(without_billing_line(&text).as_bytes());
         }

@@ -4,13 +4,15 @@ use serde_json::{Map, Value};
 
 use super::BodyError;
 use super::body::ChatErrorJsonPaths;
-use super::fields::{ObjectFields, Path, bad_value, wrong_type};
-use crate::json::{self, JsonError};
+use super::fields::{ObjectFields, Path, bad_value, boolean, within, wrong_type};
+use crate::json::parse_json;
 use crate::limits::RequestLimits;
 
 /// A tool that the model may call.
 #[derive(Debug, Clone)]
 pub(crate) struct Tool {
+    /// The field `type`. Only SGLang accepts another one than `function`.
+    pub(crate) kind: Option<Value>,
     /// Name, description, parameters and any other fields, in the client's order.
     pub(crate) function: Map<String, Value>,
     /// The fields other than `type` and `function`.
@@ -42,13 +44,24 @@ pub(super) fn calls(
     fields: &mut ObjectFields<'_>,
     limits: &RequestLimits,
 ) -> Result<Option<Vec<ToolCall>>, BodyError> {
-    let Some(calls) = fields.array("tool_calls", limits.items)? else {
-        return Ok(None);
+    let calls = match fields.take("tool_calls") {
+        Some(Value::Array(calls)) => calls,
+        // vLLM iterates over these as over an empty array.
+        Some(Value::Object(object)) if object.is_empty() => return Ok(None),
+        Some(Value::String(text)) if text.is_empty() => return Ok(None),
+        Some(other) => {
+            return Err(wrong_type(
+                fields.path().field("tool_calls"),
+                &other,
+                "an array",
+            ));
+        }
+        None => return Ok(None),
     };
 
     let message = fields.path();
     let path = message.field("tool_calls");
-    let calls = calls
+    let calls = within(path, calls, limits.items)?
         .into_iter()
         .enumerate()
         .map(|(index, call)| parse_call(call, path.index(index)))
@@ -98,14 +111,9 @@ fn arguments(given: Option<Value>, path: Path<'_>) -> Result<(Value, Option<Stri
         None => String::new(),
     };
 
-    let value = match json::parse(text.as_bytes()) {
-        Ok(Value::Null) | Err(JsonError::Syntax { .. }) => Value::Object(Map::new()),
+    let value = match parse_json(text.as_bytes()) {
+        Ok(Value::Null) | Err(_) => Value::Object(Map::new()),
         Ok(value) => value,
-        Err(JsonError::Integer { .. }) => {
-            let found = "an integer beyond 64 bits";
-            let allowed = "numbers that 64 bits hold; write others as strings";
-            return Err(bad_value(path, found, allowed));
-        }
     };
     Ok((value, Some(text)))
 }
@@ -129,8 +137,8 @@ pub(super) fn definitions(
 
 fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
     let mut fields = ObjectFields::of(tool, path)?;
-    check_type(&mut fields)?;
-    let Some(function) = fields.object("function")? else {
+    let kind = fields.take("type");
+    let Some(mut function) = fields.object("function")? else {
         return Err(fields.missing(
             "function",
             "an object with name, description and parameters",
@@ -145,7 +153,8 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
     ] {
         let value = function.get(name).unwrap_or(&Value::Null);
         let fits = match name {
-            "parameters" => value.is_object(),
+            // A boolean is a JSON schema too, and SGLang accepts it.
+            "parameters" => value.is_object() || value.is_boolean(),
             _ => value.is_string(),
         };
         if !fits && (required || !value.is_null()) {
@@ -155,7 +164,24 @@ fn parse_definition(tool: Value, path: Path<'_>) -> Result<Tool, BodyError> {
 
     let mut extra = fields.into_rest();
     extra.retain(|name, _| name != "type" && name != "function");
-    Ok(Tool { function, extra })
+    normalize_flags(&mut function);
+    normalize_flags(&mut extra);
+    Ok(Tool {
+        kind,
+        function,
+        extra,
+    })
+}
+
+/// Templates get these fields as booleans, in whatever form the client has sent them.
+fn normalize_flags(fields: &mut Map<String, Value>) {
+    for (name, value) in fields {
+        if matches!(name.as_str(), "strict" | "defer_loading")
+            && let Some(flag) = boolean(value)
+        {
+            *value = flag.into();
+        }
+    }
 }
 
 /// `tool_choice`. Values other than `none` or a named function do not change the prompt.

@@ -8,6 +8,7 @@ use minijinja::{Error, Value};
 
 use super::error::invalid;
 use super::python::{check_growth, write_float};
+use crate::values::HugeInteger;
 
 /// `json.dumps`' settings.
 struct JsonDumpsOptions {
@@ -101,6 +102,9 @@ fn write_value(
         ValueKind::String => write_text(out, value.as_str().unwrap_or_default(), style.ascii),
         ValueKind::Map => write_map(out, value, style, depth)?,
         ValueKind::Seq | ValueKind::Iterable => write_list(out, value, style, depth)?,
+        ValueKind::Plain if value.downcast_object_ref::<HugeInteger>().is_some() => {
+            push_display(out, value);
+        }
         other => {
             let reason = format!("tojson: a value of kind {other} has no JSON form");
             return Err(invalid(reason));

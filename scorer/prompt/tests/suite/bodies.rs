@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use scorer_prompt::{
-    BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest, JsonError,
-    PartlyParsedChatBody, RequestLimits, TruncationTarget,
+    Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest, Engine,
+    PartlyParsedChatBody, RequestLimits, TruncationTarget, json_text,
 };
 use serde_json::{Value, json};
 
@@ -26,6 +26,14 @@ fn completion_prompt_may_be_text_token_ids_or_a_list_of_either() {
     for (prompt, expected) in [
         (json!("a"), vec![text("a")]),
         (json!(["a", "b"]), vec![text("a"), text("b")]),
+        (
+            json!(["1", 2.0, true]),
+            vec![CompletionPrompt::Tokens(vec![1, 2, 1])],
+        ),
+        (
+            json!([["1", "2"]]),
+            vec![CompletionPrompt::Tokens(vec![1, 2])],
+        ),
         (json!([1, 2]), vec![CompletionPrompt::Tokens(vec![1, 2])]),
         (
             json!([[1], [2, 4294967295u32]]),
@@ -43,6 +51,51 @@ fn completion_prompt_may_be_text_token_ids_or_a_list_of_either() {
         assert_eq!(request.cache_salt().map(|salt| salt.expose()), Some("s"));
         assert!(request.tokenize_options().add_special_tokens);
     }
+}
+
+#[test]
+fn cache_salt_may_be_empty_or_a_list_as_in_sglang() {
+    for (given, expected) in [(json!(""), None), (json!(["s", "t"]), Some("s"))] {
+        let request = completion(&json!({"prompt": ["a", "b"], "cache_salt": given})).unwrap();
+        assert_eq!(request.cache_salt().map(|salt| salt.expose()), expected);
+    }
+}
+
+#[test]
+fn parsed_document_gets_its_wide_integers_from_the_bodys_bytes() {
+    let bytes = br#"{"messages":[],"documents":[{"id":25000000000000000001}]}"#;
+    let body = Body {
+        bytes,
+        document: serde_json::from_slice(bytes).unwrap(),
+    };
+
+    let read =
+        PartlyParsedChatBody::of_body(ChatApiKind::Completions, body, &RequestLimits::default());
+    let fields = read.unwrap().into_completions_body(Engine::default());
+
+    assert_eq!(json_text(&fields.unwrap()).as_bytes(), bytes);
+}
+
+#[test]
+fn packed_reasoning_of_sglang_counts_toward_the_body_limit() {
+    // 1,000 times `x`, as SGLang packs it.
+    let packed = "sglang-reasoning-v1.eJyrqBgFo2AUDHcAAKr01NA=";
+    let item = json!({"type": "reasoning", "summary": [], "encrypted_content": packed});
+    let limits = RequestLimits {
+        body_bytes: 1_500,
+        ..RequestLimits::default()
+    };
+    let read = |items: Value| {
+        let body = json!({ "input": items }).to_string();
+        let body = PartlyParsedChatBody::read(ChatApiKind::Responses, body.as_bytes(), &limits);
+        body.unwrap().into_completions_body(Engine::Sglang(None))
+    };
+
+    assert!(read(json!([item])).is_ok());
+    assert!(matches!(
+        read(json!([item, item])),
+        Err(BodyError::TooLarge { .. })
+    ));
 }
 
 #[test]
@@ -79,26 +132,6 @@ fn invalid_completion_error_names_the_field() {
         (
             json!({"prompt": "a", "model": 1}),
             "model: found a number, allowed is a string",
-        ),
-        (
-            json!({"prompt": "a", "cache_salt": ""}),
-            "cache_salt: found an empty string",
-        ),
-        (
-            json!({"prompt": "a", "add_special_tokens": 2}),
-            "add_special_tokens: found a number, allowed is a boolean",
-        ),
-        (
-            json!({"prompt": "a", "truncate_prompt_tokens": -2}),
-            "truncate_prompt_tokens: found -2, allowed is -1",
-        ),
-        (
-            json!({"prompt": "a", "truncation_side": "up"}),
-            "truncation_side: found \"up\", allowed is \"left\" or \"right\"",
-        ),
-        (
-            json!({"prompt_embeds": "AAAA"}),
-            "prompt_embeds: a part of type \"prompt_embeds\" takes a number of tokens",
         ),
     ] {
         let error = completion(&body).unwrap_err().to_string();
@@ -165,36 +198,12 @@ fn invalid_chat_error_names_the_field() {
             "messages[1].tool_calls[0].function.arguments: found a number",
         ),
         (
-            call(json!({"name": "f", "arguments": "{\"a\": 99999999999999999999}"})),
-            "messages[1].tool_calls[0].function.arguments: found \"an integer beyond 64 bits\"",
-        ),
-        (
-            json!({"messages": [], "tools": [{"type": "web"}]}),
-            "tools[0].type: found \"web\", allowed is \"function\"",
-        ),
-        (
             json!({"messages": [], "tools": [{"function": {}}]}),
             "tools[0].function.name: found null, allowed is a string",
         ),
         (
             json!({"messages": [], "tools": [{"function": {"name": "f", "parameters": []}}]}),
             "tools[0].function.parameters: found an array",
-        ),
-        (
-            json!({"messages": [], "documents": ["x"]}),
-            "documents[0]: found a string, allowed is an object",
-        ),
-        (
-            json!({"messages": [], "chat_template_kwargs": []}),
-            "chat_template_kwargs: found an array, allowed is an object",
-        ),
-        (
-            json!({"messages": [], "chat_template_kwargs": {"messages": []}}),
-            "chat_template_kwargs.messages: the engine sets this itself",
-        ),
-        (
-            json!({"messages": [], "reasoning_effort": "much"}),
-            "reasoning_effort: found \"much\", allowed is none, minimal",
         ),
     ] {
         let error = chat(&body).unwrap_err().to_string();
@@ -212,9 +221,7 @@ fn malformed_json_bodies_are_refused() {
         b"{",
         b"[]",
         b"\xff\xfe",
-        br#"{"messages": [{"role": "user", "content": "\ud800"}]}"#,
         b"{\"messages\": [{\"role\": \"user\", \"content\": \"\xc3\x28\"}]}",
-        br#"{"messages": [], "temperature": 1e999}"#,
         deep.as_bytes(),
     ] {
         let error = ChatRequest::parse(body, &limits).unwrap_err();
@@ -223,11 +230,6 @@ fn malformed_json_bodies_are_refused() {
             "{error:?}"
         );
     }
-
-    let number =
-        br#"{"messages": [], "chat_template_kwargs": {"n": 123456789012345678901234567890}}"#;
-    let error = ChatRequest::parse(number, &limits).unwrap_err();
-    assert_eq!(error, BodyError::Json(JsonError::Integer { at: 47 }));
 }
 
 #[test]
@@ -305,7 +307,7 @@ fn cache_salt_never_appears_in_errors_or_debug_output() {
     assert!(!format!("{:?}", chat(&body).unwrap()).contains("very-secret"));
     for body in [
         json!({"messages": 1, "cache_salt": "very-secret"}),
-        json!({"messages": [], "cache_salt": ["very-secret"]}),
+        json!({"messages": [], "cache_salt": {"a": "very-secret"}}),
     ] {
         let error = chat(&body).unwrap_err();
         assert!(!format!("{error} {error:?}").contains("very-secret"));
@@ -380,11 +382,6 @@ fn responses_and_messages_errors_name_fields_of_the_original_body() {
             Responses,
             json!({"input": "hi", "tools": [{"type": "function"}]}),
             "tools[].name: found null",
-        ),
-        (
-            Responses,
-            json!({"input": "hi", "reasoning": {"effort": "more"}}),
-            "reasoning.effort: found \"more\"",
         ),
         (
             Messages,

@@ -55,7 +55,7 @@ fn prompt_logprobs_bypass_the_prefix_cache() {
             completion(body.clone()).prompt_logprobs(),
         ];
 
-        let found = asked.map(|asked| engines.map(|engine| asked.bypass_cache_of(engine)));
+        let found = asked.map(|asked| engines.map(|engine| asked.reuse_limit(engine) == Some(0)));
         assert_eq!(found, [in_chat, in_completion], "{body}");
     }
 }

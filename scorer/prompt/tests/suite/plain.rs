@@ -150,11 +150,6 @@ fn plain_prompt_errors_name_the_invalid_field() {
             b"{\"messages\":[{\"role\":\"\xff\"}]}".to_vec(),
             "not usable JSON",
         ),
-        (b"{\"messages\":[],\"x\":1e999}".to_vec(), "not usable JSON"),
-        (
-            b"{\"messages\":[],\"x\":99999999999999999999}".to_vec(),
-            "not usable JSON",
-        ),
         (vec![b' '; (1 << 20) + 1], "exceeds the limit"),
         (b"[]".to_vec(), "body: found an array"),
         (b"{}".to_vec(), "messages: missing"),
@@ -165,7 +160,7 @@ fn plain_prompt_errors_name_the_invalid_field() {
         ),
         (b"{\"messages\":[{}]}".to_vec(), "messages[0].role: missing"),
         (
-            b"{\"messages\":[{\"role\":\"user\",\"content\":{}}]}".to_vec(),
+            b"{\"messages\":[{\"role\":\"user\",\"content\":{\"a\":1}}]}".to_vec(),
             "messages[0].content: found an object",
         ),
         (
@@ -184,10 +179,7 @@ fn plain_prompt_errors_name_the_invalid_field() {
             b"{\"messages\":[],\"model\":7}".to_vec(),
             "model: found a number",
         ),
-        (
-            b"{\"messages\":[],\"cache_salt\":\"\"}".to_vec(),
-            "cache_salt",
-        ),
+        (b"{\"messages\":[],\"cache_salt\":7}".to_vec(), "cache_salt"),
     ] {
         let said = of(&body);
         assert!(said.contains(refused), "{said} instead of {refused}");

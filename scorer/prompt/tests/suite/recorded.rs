@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use scorer_prompt::{
     ChatApiKind, Clock, CompletionRequest, Model, ModelFiles, PartlyParsedChatBody, RequestLimits,
-    ServingSettings,
+    ServingSettings, json_text, parse_json,
 };
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ fn records(folder: &str, ending: &str) -> Vec<(String, Vec<Value>)> {
     let paths = entries.map(|entry| entry.unwrap().path());
     let name = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().into_owned();
     let found = paths.filter(|path| name(path).starts_with('v') && name(path).ends_with(ending));
-    let parse = |line: &str| serde_json::from_str(line).unwrap();
+    let parse = |line: &str| parse_json(line.as_bytes()).unwrap();
     let read = |path: PathBuf| {
         let lines = fs::read_to_string(&path).unwrap();
         (name(&path), lines.lines().map(parse).collect())
@@ -60,7 +60,7 @@ fn chat(path: &str, body: &Value) -> Option<PartlyParsedChatBody> {
         "/v1/messages" => ChatApiKind::Messages,
         _ => return None,
     };
-    let body = body.to_string();
+    let body = json_text(body);
     Some(PartlyParsedChatBody::read(interface, body.as_bytes(), &RequestLimits::default()).unwrap())
 }
 

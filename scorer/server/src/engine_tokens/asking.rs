@@ -281,7 +281,7 @@ impl EngineTokenizeJob {
             salt: prompt.salt,
         };
         let prepared =
-            PreparedPrompt::of_engine(tokens.ids.clone(), extras, prompt.request.bypasses_cache);
+            PreparedPrompt::of_engine(tokens.ids.clone(), extras, prompt.request.reuse_limit);
         Ok(ResolvedPrompt {
             target: ResolvedModelNames {
                 lora: prompt.lora,
@@ -391,6 +391,9 @@ impl EngineTokenizeJob {
         }
         if self.need == EngineTokenizeReason::Comparison || template.has_other_conversion(api) {
             request.require_exact();
+        }
+        if template.differs_for(api) {
+            request.require_tool_field_order();
         }
 
         // Without a pool, the rules change when the same engines tell their version.

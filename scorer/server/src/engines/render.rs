@@ -3,14 +3,19 @@
 //! `/tokenize` is not used for Anthropic Messages requests that disable thinking or have system
 //! messages between turns. For DeepSeek V4, it gives wrong tokens of a Responses request that sets
 //! `enable_thinking` to `null`.
+//!
+//! SGLang's `/tokenize` drops a tool's null fields and adds them again after the others, which its
+//! other routes do not. No request avoids that.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 
 use axum::body::Bytes;
-use proto_api::Input;
+use proto_api::{Document, Input};
 use proto_model::{MediaItem, TokenId};
-use scorer_prompt::{ChatApiKind, Engine, PartlyParsedChatBody, RequestLimits};
+use scorer_prompt::{
+    ChatApiKind, Engine, PartlyParsedChatBody, RequestLimits, json_text, parse_json,
+};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -19,6 +24,11 @@ use crate::models::{ParsedInput, PromptTokenizers};
 pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";
 const MESSAGES: &str = "/v1/messages/render";
+
+/// Types of parts that only vLLM's render routes can read. They never make an engine load media.
+const RENDER_ONLY_PARTS: [&str; 2] = ["tool_search_output", "tool_result"];
+/// The same for parts that only SGLang's conversion knows.
+const SGLANG_PARTS: [&str; 1] = ["search_result"];
 
 /// vLLM's route for an input of this kind.
 pub(super) fn render_route(api: &str) -> &'static str {
@@ -43,14 +53,16 @@ pub(crate) struct RenderRequest {
     /// Whether the body names a model, which an engine may not know.
     pub(super) names_model: bool,
     pub(crate) is_multimodal: bool,
-    /// Whether the engine computes the whole prompt, whatever its cache holds.
-    pub(crate) bypasses_cache: bool,
+    /// See [`scorer_prompt::PromptLogprobs::reuse_limit`].
+    pub(crate) reuse_limit: Option<u32>,
     /// Whether `/tokenize` ignores a field that the prompt depends on.
     needs_render: bool,
     /// Whether `/tokenize` ignores such a field up to vLLM 0.34.
     needs_new_tokenize: bool,
     /// Whether `/tokenize` gives other ids with some models or engine flags.
     is_approximate: bool,
+    /// The engine that the request was made for.
+    rules: Engine,
 }
 
 /// Equal for requests that get the same tokens.
@@ -74,14 +86,16 @@ impl RenderRequest {
             Input::Chat(_) | Input::Text(_) => None,
             Input::Tokens(_) | Input::Keys(_) => return None,
         };
-        let mut bypasses_cache = matches!(&parsed, ParsedInput::Completion(request)
-            if request.prompt_logprobs().bypass_cache_of(rules));
+        let mut reuse_limit = match &parsed {
+            ParsedInput::Completion(request) => request.prompt_logprobs().reuse_limit(rules),
+            _ => None,
+        };
 
         let vllm = match rules {
             Engine::Vllm(_) => rules,
             Engine::Sglang(_) => Engine::default(),
         };
-        let mut original = original.and_then(|body| serde_json::from_slice(&body).ok());
+        let mut original = original.and_then(|body| parse_object(&body));
         let mut fields = match parsed {
             ParsedInput::Chat(_, chat) => chat.into_completions_body(vllm).ok()?,
             ParsedInput::Text(text) => Map::from_iter([("prompt".to_owned(), text.into())]),
@@ -92,38 +106,42 @@ impl RenderRequest {
         let has = |name: &str| fields.get(name).is_some_and(|value| !value.is_null());
         // Engines handle these two cases by probing their renderer. `/tokenize` does not.
         let is_probed = render == MESSAGES && (has("thinking_off") || has_late_system(&fields));
-        let needs_render = has("truncate_prompt_tokens") || has("suffix") || is_probed;
+        let mut needs_render = has("truncate_prompt_tokens") || has("suffix") || is_probed;
         let forbids_tools = fields.get("tool_choice").and_then(Value::as_str) == Some("none");
         let needs_new_tokenize = ["reasoning_effort", "documents", "response_format"]
             .into_iter()
             .any(has);
 
         fields.shift_remove("model");
-        let plain = body(fields, adapter)?;
+        let plain = body(&mut fields, adapter);
+        needs_render |= remove_parts(&mut fields, &RENDER_ONLY_PARTS);
+        remove_parts(&mut fields, &SGLANG_PARTS);
+
         // A chat that cannot be read here may be multimodal.
         let mut is_multimodal = render != render_route("completion");
-        if let Ok(ParsedInput::Chat(_, chat)) =
-            prompts.parse(Input::Chat(plain.clone()), &Default::default())
+        let readable = Document::new(Some(fields));
+        if let Ok(ParsedInput::Chat(_, chat)) = prompts.parse(Input::Chat(plain.clone()), &readable)
             && let Ok(chat) = chat.into_chat()
         {
             is_multimodal = chat.is_multimodal();
-            bypasses_cache |= chat.prompt_logprobs().bypass_cache_of(rules);
+            reuse_limit = reuse_limit.or_else(|| chat.prompt_logprobs().reuse_limit(rules));
         }
 
         Some(Self {
             render,
             names_model: adapter.is_some() || original.is_some(),
             body: match original {
-                Some(original) => body(original, Some(adapter.unwrap_or(model)))?,
+                Some(mut original) => body(&mut original, Some(adapter.unwrap_or(model))),
                 None => plain.clone(),
             },
             plain,
             limits: prompts.limits(),
             is_multimodal,
-            bypasses_cache,
+            reuse_limit,
             needs_render,
             needs_new_tokenize,
             is_approximate: forbids_tools || matches!(render, RESPONSES | MESSAGES),
+            rules,
         })
     }
 
@@ -131,6 +149,20 @@ impl RenderRequest {
     /// such an answer would cause a false finding.
     pub(crate) fn require_exact(&mut self) {
         self.needs_render |= self.is_approximate;
+        self.require_tool_field_order();
+    }
+
+    /// Rules out `/tokenize` where it would reorder a tool's fields. Tools are near a prompt's start, so
+    /// the scorer's own tokens match more, even if its template differs from the engine's.
+    pub(crate) fn require_tool_field_order(&mut self) {
+        // Older versions have one fixed order.
+        if !matches!(self.rules, Engine::Sglang(_)) || !self.rules.since(0, 5, 23) {
+            return;
+        }
+
+        let mut chat = self.for_tokenize(self.rules);
+        let mut tools = elements(&mut chat, "tools").iter();
+        self.needs_render |= tools.any(|tool| is_reordered_by_sglang(&tool["function"]));
     }
 
     /// What is sent to the render endpoint or to [`TOKENIZE`].
@@ -138,8 +170,11 @@ impl RenderRequest {
         if path != TOKENIZE {
             return self.body.clone();
         }
+        json_text(&self.for_tokenize(engine)).into()
+    }
 
-        let mut fields: Value = serde_json::from_slice(&self.plain).unwrap_or_default();
+    fn for_tokenize(&self, engine: Engine) -> Value {
+        let mut fields = parse_json(&self.plain).unwrap_or_default();
         if let Some(mut chat) = self.chat_of_sglang(engine) {
             let model = fields.get_mut("model").map(Value::take);
             chat.extend(model.map(|model| ("model".to_owned(), model)));
@@ -153,7 +188,7 @@ impl RenderRequest {
             }
             normalize_calls(message);
         }
-        fields.to_string().into()
+        fields
     }
 
     /// A responses or messages body as SGLang converts it; `None` for other engines and bodies.
@@ -230,8 +265,38 @@ fn normalize_calls(message: &mut Value) {
         if let Some(arguments) = call.pointer_mut("/function/arguments")
             && arguments.is_object()
         {
-            *arguments = Value::String(arguments.to_string());
+            *arguments = Value::String(json_text(arguments));
         }
+    }
+}
+
+/// Whether SGLang's `/tokenize` puts a function's fields into another order than its other routes.
+fn is_reordered_by_sglang(function: &Value) -> bool {
+    let fields = function.as_object().into_iter().flatten();
+    let mut from_first_null = fields.skip_while(|(name, value)| {
+        !value.is_null() || !matches!(name.as_str(), "description" | "parameters")
+    });
+    from_first_null.any(|(_, value)| !value.is_null())
+}
+
+/// Removes the content parts of these types from a chat, and returns whether it had any.
+fn remove_parts(chat: &mut Map<String, Value>, kinds: &[&str]) -> bool {
+    let messages = chat.get_mut("messages").and_then(Value::as_array_mut);
+    let mut had_any = false;
+    for message in messages.into_iter().flatten() {
+        if let Some(Value::Array(parts)) = message.get_mut("content") {
+            let count = parts.len();
+            parts.retain(|part| !kinds.iter().any(|kind| part["type"] == *kind));
+            had_any |= parts.len() < count;
+        }
+    }
+    had_any
+}
+
+fn parse_object(body: &[u8]) -> Option<Map<String, Value>> {
+    match parse_json(body) {
+        Ok(Value::Object(fields)) => Some(fields),
+        _ => None,
     }
 }
 
@@ -259,13 +324,13 @@ fn one_prompt(mut fields: Map<String, Value>) -> Option<Map<String, Value>> {
     prompt.is_string().then_some(fields)
 }
 
-fn body(mut fields: Map<String, Value>, model: Option<&str>) -> Option<Bytes> {
+fn body(fields: &mut Map<String, Value>, model: Option<&str>) -> Bytes {
     if let Some(model) = model {
         fields.insert("model".to_owned(), model.into());
     }
     // Ask only for the positions and hashes of images, not for their pixels.
     fields.insert("mm_payload".to_owned(), "none".into());
-    Some(serde_json::to_vec(&fields).ok()?.into())
+    json_text(fields).into()
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use proto_api::v1::block_keys::Form;
 use proto_api::v1::score_request::Input;
 use proto_api::v1::{BlockKeys, Estimation, MediaItem, MediumWeights, ScoreRequest, TokenIds};
 use proto_api::{Failure, ScoreQuery};
+use scorer_prompt::to_standard_json;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -100,7 +101,19 @@ impl ScoreJson<'_> {
     /// Builds the protobuf message, which is then validated like one received by gRPC. `tokens` are
     /// the ids that were taken out of the body.
     fn read(body: &Bytes, tokens: Option<Vec<u32>>) -> Result<ScoreRequest, Failure> {
-        let mut read: ScoreJson<'_> = json::parse_query(body)?;
+        let standard: Bytes;
+        let (mut read, body): (ScoreJson<'_>, _) = match json::parse_query(body) {
+            Ok(read) => (read, body),
+            // An embedded body may have `NaN` or `Infinity`, which Python writes and vLLM reads.
+            Err(failure) => {
+                let Some(rewritten) = to_standard_json(body) else {
+                    return Err(failure);
+                };
+                standard = rewritten.into();
+                (json::parse(&standard).map_err(|_| failure)?, &standard)
+            }
+        };
+
         read.tokens = tokens.or(read.tokens);
         read.into_request(body)
     }

@@ -49,8 +49,8 @@ pub(crate) struct TokenPrompt {
     tokenizer: Option<(Arc<Model>, &'static str)>,
     pub(crate) extras: PromptExtras,
     extent: PromptExtent,
-    /// Whether the engine computes the whole prompt, whatever its cache holds.
-    bypasses_cache: bool,
+    /// See [`scorer_prompt::PromptLogprobs::reuse_limit`].
+    reuse_limit: Option<u32>,
 }
 
 impl TokenPrompt {
@@ -65,7 +65,7 @@ impl TokenPrompt {
             tokenizer,
             extras,
             extent: PromptExtent::Whole,
-            bypasses_cache: false,
+            reuse_limit: None,
         }
     }
 
@@ -87,10 +87,10 @@ impl PreparedPrompt {
     pub(crate) fn of_engine(
         ids: Vec<TokenId>,
         extras: PromptExtras,
-        bypasses_cache: bool,
+        reuse_limit: Option<u32>,
     ) -> Result<Self, PromptsError> {
         let mut prompt = TokenPrompt::new(PartlyTokenizedPrompt::of_ids(ids), None, extras);
-        prompt.bypasses_cache = bypasses_cache;
+        prompt.reuse_limit = reuse_limit;
         prompt.tokenize(usize::MAX)?;
         Ok(Self::Tokens(prompt))
     }
@@ -118,16 +118,24 @@ impl PreparedPrompt {
         }
     }
 
+    /// Whether the engine computes the whole prompt, whatever its cache holds.
     pub(crate) fn bypasses_cache(&self) -> bool {
-        matches!(self, Self::Tokens(prompt) if prompt.bypasses_cache)
+        matches!(self, Self::Tokens(prompt) if prompt.reuse_limit == Some(0))
     }
 
-    /// Tokens that an engine may reuse, if their number is known: all but the prompt's
-    /// last one, which it always computes.
+    /// Tokens that an engine may reuse, if their number is known. It always computes the prompt's last
+    /// token, and those whose log probabilities the request asks for.
     pub(crate) fn reusable_tokens(&self) -> Option<u32> {
-        match self.extent() {
-            PromptExtent::UntilMedia => self.prompt_tokens(),
-            _ => self.prompt_tokens().map(|tokens| tokens.saturating_sub(1)),
+        let tokens = match self.extent() {
+            PromptExtent::UntilMedia => self.prompt_tokens()?,
+            _ => self.prompt_tokens()?.saturating_sub(1),
+        };
+        match self {
+            Self::Tokens(TokenPrompt {
+                reuse_limit: Some(limit),
+                ..
+            }) => Some(tokens.min(*limit)),
+            _ => Some(tokens),
         }
     }
 
@@ -331,13 +339,13 @@ impl PromptTokenizers {
         let chat = read.map_err(|error| PromptsError::Body { field, error })?;
         let model = model?;
 
-        let bypasses_cache = chat.prompt_logprobs().bypass_cache_of(model.engine());
+        let reuse_limit = chat.prompt_logprobs().reuse_limit(model.engine());
         let text = model
             .begin_chat(chat, extras.salt.as_ref())
             .map_err(|error| PromptsError::Prompt { field, error })?;
 
         let mut prompt = TokenPrompt::new(text, Some((model, field)), extras);
-        prompt.bypasses_cache = bypasses_cache;
+        prompt.reuse_limit = reuse_limit;
         if prompt.text.until_multimodal() {
             prompt.extent = PromptExtent::UntilMedia;
         }
@@ -354,7 +362,7 @@ impl PromptTokenizers {
         let field = "completion";
         let failed = |error| PromptsError::Prompt { field, error };
         let extent = extent_of(&request);
-        let bypasses_cache = request.prompt_logprobs().bypass_cache_of(rules);
+        let reuse_limit = request.prompt_logprobs().reuse_limit(rules);
 
         let options = request.tokenize_options();
         let (first, suffix) = request.into_first_prompt();
@@ -387,7 +395,7 @@ impl PromptTokenizers {
         };
 
         prompt.extent = extent;
-        prompt.bypasses_cache = bypasses_cache;
+        prompt.reuse_limit = reuse_limit;
         Ok(prompt)
     }
 
@@ -405,10 +413,10 @@ impl PromptTokenizers {
 
 /// All prompts of a body go to one engine, which is chosen by the first prompt.
 fn extent_of(request: &CompletionRequest) -> PromptExtent {
-    if request.prompts().len() > 1 {
-        PromptExtent::FirstPrompt
-    } else {
-        PromptExtent::Whole
+    match request.prompts().len() {
+        0 => PromptExtent::UntilMedia,
+        1 => PromptExtent::Whole,
+        _ => PromptExtent::FirstPrompt,
     }
 }
 
@@ -459,12 +467,12 @@ impl PromptsError {
     pub(crate) fn engines_may_know(&self) -> bool {
         match self {
             Self::NoTokenizer { error, .. } => !matches!(error, LibraryError::Loading),
-            // An engine would refuse an invalid request too.
+            // An engine would refuse the first of these too. For the second, the scorer's settings forbid
+            // the request's template, which the LiteLLM plugin uses to have a chat matched by text.
             Self::Prompt { error, .. } => !matches!(
                 error,
-                PromptError::Body(_)
-                    | PromptError::Template(_)
-                    | PromptError::ContextTooSmall { .. }
+                PromptError::ContextTooSmall { .. }
+                    | PromptError::Body(BodyError::TemplateNotAllowed | BodyError::TooMany { .. })
             ),
             Self::Body { error, .. } => matches!(error, BodyError::UnknownPart { .. }),
             Self::Misplaced(_) | Self::TooManyTokens(_) | Self::NoText(_) => false,

@@ -91,6 +91,34 @@ async fn http_score_tokenizes_chat_responses_and_messages_bodies_alike() {
 }
 
 #[tokio::test]
+async fn http_score_accepts_the_numbers_that_python_writes_in_a_body() {
+    let (_world, routes) = two_instances().await;
+    let prompt = tokens(1, 49);
+
+    for number in ["NaN", "-Infinity", "1e400", "25000000000000000000"] {
+        let completion =
+            format!(r#"{{"model": "llama-3-8b", "prompt": {prompt:?}, "x": {number}}}"#);
+        let body = Body::from(format!(r#"{{"completion": {completion}}}"#));
+
+        let (_, reply) = send(&routes, Request::post("/v1/score").body(body).unwrap()).await;
+
+        assert_eq!(reply["endpoints"][0]["reusable_tokens"], 48, "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn completion_with_only_prompt_embeddings_matches_nothing() {
+    let (_world, routes) = two_instances().await;
+    let query = json!({"model": "llama-3-8b", "completion": {"prompt_embeds": "AAAA"}});
+
+    let (status, reply) = post(&routes, "/v1/score", query).await;
+
+    assert_eq!(status, StatusCode::OK, "{reply}");
+    assert_eq!(reply["endpoints"], json!([]));
+    assert_eq!(reply["prompt_extent"], "until_media", "{reply}");
+}
+
+#[tokio::test]
 async fn http_errors_have_the_documented_status_and_code() {
     let (_world, routes) = two_instances().await;
     let cases = [

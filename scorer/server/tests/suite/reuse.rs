@@ -32,6 +32,22 @@ async fn reused(world: &World, prompt: &[u32]) -> Vec<u32> {
 }
 
 #[tokio::test]
+async fn reuse_ends_at_the_limit_of_a_native_request() {
+    let (world, prompt) = (World::new().await, tokens(1, 17));
+    publish_groups(&world, &publisher("10.0.0.1", 0), &prompt, &[]).await;
+
+    for (limit, expected) in [(0, 0), (3, 0), (8, 8), (11, 8), (99, 16)] {
+        let body = json!({"kvatlas_reuse_limit": limit, "prompt": prompt});
+        let query = ScoreQuery::new("m", Input::Completion(body.to_string().into()));
+
+        let answer = world.score(query).await.unwrap();
+
+        let reused: u32 = reusable(&answer).iter().map(|(_, tokens)| tokens).sum();
+        assert_eq!(reused, expected, "limit {limit}");
+    }
+}
+
+#[tokio::test]
 async fn hybrid_reuse_ends_at_the_last_cached_state() {
     let (world, prompt) = (World::new().await, tokens(1, 24));
     let state = group(1, GroupNeeds::State);

@@ -175,7 +175,10 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangConversionRules) 
 
     for mut block in blocks {
         match block["type"].as_str() {
-            Some("thinking" | "redacted_thinking" | "tool_reference") => {}
+            Some(
+                "thinking" | "redacted_thinking" | "tool_reference" | "tool_addition"
+                | "tool_removal",
+            ) => {}
             Some("image") => parts.push(image(block)),
             Some("search_result") => parts.extend(search_result(&block)),
             Some("tool_use") => calls.push(call(block)),
@@ -190,6 +193,10 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangConversionRules) 
                     result["content"] = content;
                     messages.push(result);
                 }
+            }
+            Some("tool_result") => {
+                let text = lines(texts(&block["content"]));
+                parts.push(text_part(format!("Tool result: {text}")));
             }
             // Texts are parts as they are. Parsing the chat refuses unknown blocks.
             _ => parts.push(block),

@@ -1,5 +1,10 @@
 //! `/v1/responses` as SGLang reads it.
 
+use std::io::Read as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
+use flate2::read::ZlibDecoder;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -7,14 +12,14 @@ use super::{
 };
 use crate::limits::RequestLimits;
 use crate::read::BodyError;
-use crate::read::fields::ObjectFields;
+use crate::read::fields::{ObjectFields, boolean};
 use crate::read::responses::{called, input_items};
 use crate::read::responses_tools::{FREEFORM_INPUT, custom_schema};
 
 /// The first line of a developer's message, which becomes a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:";
 /// Begins reasoning that the engine has packed into `encrypted_content`.
-const PACKED_REASONING: &str = "sglang-reasoning-";
+const PACKED_REASONING: &str = "sglang-reasoning-v1.";
 
 pub(in crate::read) fn to_chat(
     mut body: ObjectFields<'static>,
@@ -27,8 +32,10 @@ pub(in crate::read) fn to_chat(
     if let Some(text) = body.string("instructions")?.filter(|text| !text.is_empty()) {
         messages.push((0, json!({ "role": "system", "content": text })));
     }
-    for (index, item) in items.into_iter().enumerate() {
-        let Some(message) = convert_item(index, item)? else {
+    let mut unpacked_bytes = 0;
+    for (index, mut item) in items.into_iter().enumerate() {
+        unpack_reasoning(&mut item, &mut unpacked_bytes, limits)?;
+        let Some(message) = convert_item(item) else {
             continue;
         };
         match messages.last_mut() {
@@ -62,8 +69,49 @@ pub(in crate::read) fn to_chat(
     into_fields(chat, messages)
 }
 
+/// Gives a reasoning item without a text the one in its `encrypted_content`. `unpacked_bytes` counts for
+/// the whole body, and has the body's limit.
+fn unpack_reasoning(
+    item: &mut Value,
+    unpacked_bytes: &mut usize,
+    limits: &RequestLimits,
+) -> Result<(), BodyError> {
+    let packed = item["encrypted_content"].as_str().unwrap_or_default();
+    let Some(packed) = packed.strip_prefix(PACKED_REASONING) else {
+        return Ok(());
+    };
+    if item["type"] != "reasoning" || reasoning_text(item).is_some() {
+        return Ok(());
+    }
+
+    let compressed = URL_SAFE.decode(packed).unwrap_or_default();
+    let bytes_left = limits.body_bytes - *unpacked_bytes;
+    let mut decoder = ZlibDecoder::new(compressed.as_slice()).take(bytes_left as u64 + 1);
+    let mut text = Vec::new();
+    let is_intact = decoder.read_to_end(&mut text).is_ok();
+
+    *unpacked_bytes += text.len();
+    if *unpacked_bytes > limits.body_bytes {
+        return Err(BodyError::TooLarge {
+            bytes: *unpacked_bytes,
+            limit: limits.body_bytes,
+        });
+    }
+
+    // The engine ignores a text that it cannot unpack.
+    if is_intact && let Ok(text) = String::from_utf8(text) {
+        item["content"] = text.into();
+    }
+    Ok(())
+}
+
+fn reasoning_text(item: &Value) -> Option<String> {
+    let given = ["summary", "content"].map(|name| lines(texts(&item[name])));
+    given.into_iter().find(|text| !text.is_empty())
+}
+
 /// An item as a message; `None` for reasoning without a text.
-fn convert_item(index: usize, mut item: Value) -> Result<Option<Value>, BodyError> {
+fn convert_item(mut item: Value) -> Option<Value> {
     let kind = item["type"].as_str().unwrap_or("message").to_owned();
     let mut message = json!({ "role": "assistant" });
 
@@ -85,20 +133,7 @@ fn convert_item(index: usize, mut item: Value) -> Result<Option<Value>, BodyErro
                 output => output,
             };
         }
-        "reasoning" => {
-            let given = ["summary", "content"].map(|name| lines(texts(&item[name])));
-            let packed = item["encrypted_content"].as_str().unwrap_or_default();
-            match given.into_iter().find(|text| !text.is_empty()) {
-                Some(text) => message["reasoning_content"] = text.into(),
-                None if packed.starts_with(PACKED_REASONING) => {
-                    return Err(BodyError::Conflict {
-                        path: format!("input[{index}].encrypted_content"),
-                        reason: "only the engine unpacks this; send the item's summary or content too",
-                    });
-                }
-                None => return Ok(None),
-            }
-        }
+        "reasoning" => message["reasoning_content"] = reasoning_text(&item)?.into(),
         "message" => {
             for name in ["role", "content", "phase"] {
                 message[name] = take(&mut item, name);
@@ -112,7 +147,7 @@ fn convert_item(index: usize, mut item: Value) -> Result<Option<Value>, BodyErro
         _ => message = json!({ "role": "user", "content": [item] }),
     }
 
-    Ok(Some(message))
+    Some(message)
 }
 
 /// Puts [`DEVELOPER_LABEL`] before the first text of a message's content.
@@ -193,7 +228,9 @@ fn tool(mut tool: Value) -> Option<Value> {
             take(&mut tool, "description"),
             take(&mut tool, "parameters"),
         ),
-        "custom" => (custom_description(&tool), custom_schema(FREEFORM_INPUT)),
+        "custom" if tool["name"].is_string() => {
+            (custom_description(&tool), custom_schema(FREEFORM_INPUT))
+        }
         _ => return None,
     };
 
@@ -201,7 +238,7 @@ fn tool(mut tool: Value) -> Option<Value> {
     let function = &mut converted["function"];
     function["description"] = description;
     function["parameters"] = parameters;
-    function["strict"] = (tool["strict"] == true).into();
+    function["strict"] = boolean(&tool["strict"]).unwrap_or(false).into();
     Some(converted)
 }
 

@@ -433,6 +433,23 @@ async fn a_chat_with_an_unknown_part_counts_as_multimodal() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engine_gets_wide_integers_and_nan_as_the_client_wrote_them() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+    let numbers = "[25000000000000000001,NaN]";
+    let body = format!(
+        r#"{{"model":"m","messages":[{{"role":"user","content":"hi"}}],"input":"hi","x":{numbers}}}"#
+    );
+
+    for input in [Input::Chat, Input::Responses] {
+        let query = ScoreQuery::new("", input(body.clone().into()));
+        world.score(query).await.unwrap();
+    }
+
+    assert_eq!(engines[0].requests_with(numbers), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn template_change_without_a_restart_reprobes_all_its_engines() {
     let engines = start_fleet::<6>().await;
     let world = left_to(&engines).await;

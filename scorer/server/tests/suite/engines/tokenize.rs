@@ -3,11 +3,14 @@
 use std::fs;
 use std::path::Path;
 
+use common_engine::EngineKind;
+use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery};
 use scorer_prompt::{ChatRequest, Model, ModelFiles, RequestLimits, ServingSettings};
 use serde_json::{Value, json};
 
-use super::{Engine, settings};
+use super::described::{described, difference, following, until};
+use super::{Engine, model, settings};
 use crate::common::{World, tokens};
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm");
@@ -90,8 +93,6 @@ async fn sglang_tokenize_gets_responses_and_messages_as_equivalent_chats() {
     let expected = [
         "m-thinking-disabled",
         "m-system-in-messages",
-        // Without a tokenizer a body is first read as in vLLM, which lacks this block.
-        "m-search-result",
         "m-system-parts-late",
         "m-system-cleared",
     ];
@@ -112,4 +113,66 @@ async fn older_sglang_gets_system_texts_and_thinking_in_its_own_form() {
         .map(|message| &message["content"])
         .collect();
     assert_eq!(texts, ["a\nb", "<think>c\n</think>"]);
+}
+
+#[tokio::test]
+async fn own_tokens_stand_for_a_tool_that_sglangs_tokenize_would_reorder() {
+    let engine = Engine::start("sglang 1.0.1", false, &[1, 2, 3], Value::Null).await;
+    let models = json!([{"id": "m"}]);
+    let engines = described(engine.address, EngineKind::Sglang, Some("1.0.1"), &models);
+    let (world, _pool) = following(vec![model()], engines).await;
+    engine.holds(&world, &tokens(1, 16)).await;
+    until(|| !difference(&world).is_empty()).await;
+
+    for (fields, trust) in [
+        (json!({"description": "d", "parameters": {}}), Trust::Exact),
+        (json!({"parameters": {}}), Trust::Suspect),
+        (json!({"description": "d"}), Trust::Suspect),
+    ] {
+        let mut tool = fields;
+        tool["type"] = "function".into();
+        tool["name"] = "f".into();
+        let body = json!({"input": "hi", "tools": [tool]}).to_string();
+        let query = ScoreQuery {
+            include_unmatched: true,
+            ..ScoreQuery::new("m", Input::Responses(body.into()))
+        };
+
+        let answer = world.score(query).await.unwrap();
+
+        assert_eq!(answer.endpoints[0].trust(), trust, "{tool}");
+        assert_eq!(answer.prompt_tokens == 3, trust == Trust::Exact, "{tool}");
+    }
+}
+
+#[tokio::test]
+async fn engine_renders_text_bodies_that_the_scorer_cannot_read() {
+    let user = json!({"role": "user", "content": "hi"});
+    let found = json!({"type": "tool_search_output", "call_id": "1", "tools": []});
+    let image = json!({"role": "user", "content": [{"type": "input_image", "image_url": "x"}]});
+    let chat = |body: Value| Input::Chat(body.to_string().into());
+    let responses = |items: Value| Input::Responses(json!({"input": items}).to_string().into());
+
+    for (input, is_asked) in [
+        (
+            chat(json!({"messages": [user], "chat_template_kwargs": {"tools": []}})),
+            true,
+        ),
+        (responses(json!([user, found])), true),
+        (responses(json!([found, image])), false),
+        (
+            chat(json!({"messages": [user], "chat_template": "x"})),
+            false,
+        ),
+    ] {
+        let engine = Engine::start("vllm 0.36.0", true, &[1], Value::Null).await;
+        let world = World::with_engines(vec![model()], settings()).await;
+        world.scorer.models().library().get("m").unwrap();
+        engine.holds(&world, &tokens(1, 16)).await;
+
+        let kind = input.kind();
+        let answer = world.score(ScoreQuery::new("m", input)).await;
+
+        assert_eq!(answer.is_ok(), is_asked, "{kind}: {answer:?}");
+    }
 }
