@@ -4,6 +4,7 @@ mod checkpoints;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
 mod requirements;
+mod reuse_limit;
 mod route_request;
 mod split;
 mod subset;
@@ -335,6 +336,10 @@ impl<'a> ParsedRequest<'a> {
             if let Some(range) = fields.at(member) {
                 body.extend([b"\"", name.as_bytes(), b"\":", &text[range], b","].concat());
             }
+        }
+
+        if let Some(limit) = reuse_limit::of_native_body(text, fields) {
+            body.extend(format!(r#""kvatlas_reuse_limit":{limit},"#).bytes());
         }
 
         body.extend(br#""prompt":"#);

@@ -53,6 +53,42 @@ async fn native_api_prompts_reach_scorers_as_completions_or_chats() {
 }
 
 #[tokio::test]
+async fn native_api_prompt_logprobs_reach_scorers_as_a_reuse_limit() {
+    let scorer = answering(score_response(Vec::new())).await;
+    let picker = precise(&scorer, &[A]);
+    let long_list = format!(
+        r#""sampling_params":{{"prompt_logprob_token_ids":{:?}}}"#,
+        vec![7; 40_000]
+    );
+
+    #[rustfmt::skip]
+    let table = [
+        (r#""sampling_params":{"prompt_logprobs":0}"#, Some(0)),
+        (r#""sampling_params":{"prompt_logprobs":null,"logprobs":1}"#, None),
+        (r#""sampling_params":{"prompt_logprob_token_ids":[5]}"#, Some(0)),
+        (long_list.as_str(), Some(0)),
+        (r#""sampling_params":{"skip_reading_prefix_cache":true}"#, Some(0)),
+        (r#""sampling_params":{"skip_reading_prefix_cache":false,"prompt_logprobs":1}"#, None),
+        (r#""return_logprob":true,"logprob_start_len":0"#, Some(0)),
+        (r#""return_logprob":[true,false],"logprob_start_len":[40,0]"#, Some(40)),
+        (r#""return_logprob":true,"logprob_start_len":-1"#, None),
+        (r#""return_logprob":true"#, None),
+        (r#""return_logprob":false,"logprob_start_len":0"#, None),
+    ];
+
+    for (members, limit) in table {
+        let body = format!(r#"{{"input_ids":[1,2],{members}}}"#);
+        picker.first(post("/generate", &body)).await;
+
+        let Some(Input::Completion(sent)) = scorer.asked().pop().unwrap().input else {
+            panic!("no completion for {members:.80}");
+        };
+        let sent: serde_json::Value = serde_json::from_slice(&sent).unwrap();
+        assert_eq!(sent["kvatlas_reuse_limit"].as_u64(), limit, "{members:.80}");
+    }
+}
+
+#[tokio::test]
 async fn unknown_body_passes_on_generate_but_not_on_completions() {
     let scorer = answering(score_response(Vec::new())).await;
     let picker = precise(&scorer, &[A]);

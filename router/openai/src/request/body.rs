@@ -52,6 +52,12 @@ pub enum BodyMemberName {
     ExtraKey,
     /// vLLM's `kv_transfer_params`.
     TransferParams,
+    /// `sampling_params` of the engines' native routes.
+    SamplingParams,
+    /// SGLang's `return_logprob`.
+    ReturnLogprob,
+    /// SGLang's `logprob_start_len`.
+    LogprobStart,
     /// A conversation's id, as vLLM and SGLang take it.
     SessionId,
     /// A conversation's id, as OpenAI takes it.
@@ -79,6 +85,9 @@ impl BodyMemberName {
             "cache_salt" => Self::Salt,
             "extra_key" => Self::ExtraKey,
             "kv_transfer_params" => Self::TransferParams,
+            "sampling_params" => Self::SamplingParams,
+            "return_logprob" => Self::ReturnLogprob,
+            "logprob_start_len" => Self::LogprobStart,
             "session_id" => Self::SessionId,
             "prompt_cache_key" => Self::CacheKey,
             _ => return None,
