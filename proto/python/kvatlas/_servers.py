@@ -11,8 +11,8 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, Callable, TypeVar
 from urllib.parse import urlsplit
@@ -29,6 +29,8 @@ _ANSWER_BYTES = 64 << 20
 # A scorer hangs up on a larger request, often before its refusal can be read.
 REQUEST_BYTES = 8 << 20
 _DEMOTION_SECONDS = 10
+# A call to a server that has failed keeps other calls away for at most so long.
+_PROBE_SECONDS_MAX = 60
 # A success with a length, on a connection that stays open.
 _OTHER_HEADERS = rb"(?:(?!connection:|transfer-encoding:|content-length:)[^\r\n]+\r\n)*"
 _USUAL_HEAD = re.compile(
@@ -221,22 +223,30 @@ def with_failover(
 ) -> T:
     """Asks the servers in their order.
 
-    A server that has just failed comes last. Each but the last gets half of the time that is left.
+    A server that has just failed comes last. Later it gets one call at a time, until it has answered.
+    Each but the last gets half of the time that is left.
     A call that `may_queue` is slow at healthy servers too, so it saves no time for other addresses of the same name.
 
     An overloaded server comes after the other working ones, once it has had its share of calls. It then gets no
     call that another has refused, or the load would multiply when all are overloaded.
     """
-    now = time.monotonic()
+    if time.monotonic() >= deadline:
+        text = "the timeout had passed before the call was sent; raise `timeout`, or `connections` of an `AsyncClient`"
+        raise Error("deadline_exceeded", text)
+
     errors: list[Error] = []
     precondition_error: Error | None = None
-    untried = sorted(servers, key=lambda server: (max(server.demoted_until, now), server.throttle.is_exhausted()))
+    untried = list(servers)
     while untried:
+        now = time.monotonic()
+        untried.sort(key=lambda server: (max(server.demoted_until, now), server.throttle.is_exhausted()))
         server = untried.pop(0)
         is_last = all(other.origin == server.origin for other in untried) if may_queue else not untried
+        until = deadline if is_last else (now + deadline) / 2
         server.throttle.sent()
         try:
-            answer = ask(server, deadline if is_last else (time.monotonic() + deadline) / 2)
+            with _probing(server, min(until, now + _PROBE_SECONDS_MAX)):
+                answer = ask(server, until)
         except Error as error:
             # A scorer that has just started may lack a tokenizer that the others have.
             if error.code == "failed_precondition" and untried and not may_queue:
@@ -266,6 +276,21 @@ def with_failover(
     # A caller must learn of a timeout, which costs it the most.
     code = next((error.code for error in errors if error.code == "deadline_exceeded"), errors[-1].code)
     raise Error(code, "no address works: " + ". ".join(map(str, errors))) from errors[-1]
+
+
+@contextmanager
+def _probing(server: Server, until: float) -> Iterator[None]:
+    """Renews the demotion of a server that has not answered since its failure, for the time of one call."""
+    before = server.demoted_until
+    renewed = until + _DEMOTION_SECONDS
+    if 0 < before < renewed:
+        server.demoted_until = renewed
+    try:
+        yield
+    finally:
+        # A call with a wrong argument says nothing about the server.
+        if server.demoted_until == renewed != before:
+            server.demoted_until = before
 
 
 def refusal(body: Any) -> Error:
