@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
 from zlib import crc32
 
+from ._raw_body import BYTES_TYPES, abridged
 from ._servers import Server
 from ._types import Scores
 
@@ -74,8 +75,10 @@ def _last_key(keys: Any) -> str:
 
 def _conversation(request: Mapping[str, Any]) -> int | None:
     """A hash that the turns of a conversation share. `None` if the prompt has no text."""
-    inputs = (request.get(name) for name in ("text", "chat", "messages", "responses", "completion"))
-    body = next((each for each in inputs if each is not None), None)
+    inputs = ((name, request.get(name)) for name in ("text", "chat", "messages", "responses", "completion"))
+    name, body = next((each for each in inputs if each[1] is not None), ("", None))
+    if isinstance(body, BYTES_TYPES):
+        body = abridged(name, body, lambda messages: list(_opening(messages)))
     prompt = _field(body, "messages") or _field(body, "input") or _field(body, "prompt") or body
 
     if isinstance(prompt, str):
@@ -88,7 +91,7 @@ def _conversation(request: Mapping[str, Any]) -> int | None:
     return crc32(text.encode(errors="replace")) if text else None
 
 
-def _opening(messages: Sequence[Any]) -> Iterator[str]:
+def _opening(messages: Iterable[Any]) -> Iterator[str]:
     """The texts before the first answer, and a long question that follows a greeting."""
     since_question = 0
     is_answered = False

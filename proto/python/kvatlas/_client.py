@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import urlencode
 
 from ._affinity import ScorerOrder
-from ._encoding import encode
+from ._encoding import PICK_OBJECTS, SCORE_OBJECTS, encode
 from ._errors import Error, invalid
 from ._names import NamedServers
 from ._picks import Pick, Picks, Reporter
@@ -21,6 +21,7 @@ from ._servers import REQUEST_BYTES, Server, refusal, with_failover
 from ._throttle import with_backoff
 from ._token import Token
 from ._types import Endpoint, EndpointScore, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores, known
+from ._weights import weighted_tokens
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -70,7 +71,7 @@ class Client:
 
         def ask(server: Server, deadline: float) -> Scores:
             packs = server.takes_packed_tokens
-            body = encode({"model": model, **request}, pack_tokens=packs)
+            body = encode({"model": model, **request}, pack_tokens=packs, objects=SCORE_OBJECTS)
             try:
                 scores = server.call("/v1/score", body, deadline, _scores)
             except Error as error:
@@ -90,7 +91,7 @@ class Client:
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Pick:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""
-        body = encode({"model": model, **request})
+        body = encode({"model": model, **request}, objects=PICK_OBJECTS)
         deadline = self._deadline(timeout)
         return with_failover(self._resolve(deadline), deadline, partial(self._pick, body), may_queue=True)
 
@@ -211,9 +212,15 @@ class Client:
 
 
 def _scores(answer: Any) -> Scores:
-    rows = {name: [known(EndpointScore, each) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
+    rows = {name: [_endpoint_score(each, answer) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
     peer_states = [_peer_standing(each) for each in answer.get("peer_states", ())]
     return known(Scores, {**answer, **rows, "peer_states": peer_states})
+
+
+def _endpoint_score(values: Mapping[str, Any], answer: Mapping[str, Any]) -> EndpointScore:
+    if "weighted_tokens" not in values:
+        values = {**values, "weighted_tokens": weighted_tokens(values, answer)}
+    return known(EndpointScore, values)
 
 
 def _peer_standing(values: Mapping[str, Any]) -> PeerStanding:

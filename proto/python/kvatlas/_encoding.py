@@ -10,16 +10,33 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ._errors import Error, invalid
+from ._raw_body import BYTES_TYPES, FIELDS, between_braces
+
+# For `objects` of `encode`. A test compares them with the API's description.
+SCORE_OBJECTS = ("weights", "estimation")
+PICK_OBJECTS = ()
 
 _DURATIONS = ("ttl", "lifetime")
 _TOKENS = "expected one sequence, array or tensor of integers from 0 to 4294967295"
 
 
-def encode(request: Mapping[str, Any], *, pack_tokens: bool = True) -> bytes:
-    """Leaves out `None`. Packed token ids are `token_ids_le`, which older scorers do not know."""
+def encode(request: Mapping[str, Any], *, pack_tokens: bool = True, objects: Sequence[str] | None = None) -> bytes:
+    """Leaves out `None`. Packed token ids are `token_ids_le`, which older scorers do not know.
+
+    A body in bytes could add fields, as `{},"limit":1,"weights":{}` does. It is parsed to rule that out, unless
+    `objects` names all fields of the route that take an object and are no prompt. Those are then all sent, and
+    the body comes last. It ends with a brace, so the last field that it adds has an object as its value. That is
+    a duplicate or a second prompt, and the server refuses both. This does not hold for a request in a list.
+    """
     fields = {name: value for name, value in request.items() if value is not None}
     try:
         _wrap_messages(fields)
+        raw_names = [name for name in FIELDS if isinstance(fields.get(name), BYTES_TYPES)]
+        raw = {name: between_braces(name, fields.pop(name), parse=objects is None) for name in raw_names}
+        if len(raw) > 1:
+            raise invalid("input", f"{' and '.join(raw)} are set; set one of them")
+        if raw and objects:
+            fields = {**dict.fromkeys(objects), **fields}
         for name in _DURATIONS:
             if name in fields:
                 fields[f"{name}_ms"] = math.ceil(float(fields.pop(name)) * 1000)
@@ -34,17 +51,19 @@ def encode(request: Mapping[str, Any], *, pack_tokens: bool = True) -> bytes:
         raise
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise invalid(None, f"the request cannot be sent: {error}") from error
+    for name, content in raw.items():
+        body = b'%b%b"%b":%b}' % (body[:-1], b"" if body == b"{}" else b",", name.encode(), content)
     if not (packed and pack_tokens):
         return body
     # Base64 needs no escaping, which would take longer than all else.
-    rest = b"," + body[1:] if fields else b"}"
+    rest = b"," + body[1:] if fields or raw else b"}"
     return b'{"token_ids_le":"%b"%b' % (b2a_base64(packed, newline=False), rest)
 
 
 def _wrap_messages(fields: dict[str, Any]) -> None:
     """A list of messages is short for a chat's body."""
     messages = fields.get("messages")
-    if messages is None or isinstance(messages, (Mapping, str)) or hasattr(messages, "model_dump"):
+    if messages is None or isinstance(messages, (Mapping, str, *BYTES_TYPES)) or hasattr(messages, "model_dump"):
         return
     if "chat" in fields:
         raise invalid("input", "both `chat` and `messages` are set; set one of them")

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypedDict, TypeVar
+from typing import Any, Protocol, TypedDict, TypeVar, Union
 
 T = TypeVar("T")
+
+# A request's body, parsed or as its JSON.
+Body = Union[Mapping[str, Any], bytes, bytearray, memoryview]
 
 
 class Array(Protocol):
@@ -19,10 +22,10 @@ class Prompt(TypedDict, total=False):
     """Exactly one of the first six is the prompt."""
 
     text: str
-    chat: Mapping[str, Any]  # The body of a request to /v1/chat/completions, parsed.
-    completion: Mapping[str, Any]  # To /v1/completions.
-    responses: Mapping[str, Any]  # To /v1/responses.
-    messages: Sequence[Any] | Mapping[str, Any]  # A list as for OpenAI, or the body of Anthropic's /v1/messages.
+    chat: Body  # The body of a request to /v1/chat/completions.
+    completion: Body  # To /v1/completions.
+    responses: Body  # To /v1/responses.
+    messages: Sequence[Any] | Body  # A list as for OpenAI, or the body of Anthropic's /v1/messages.
     tokens: Sequence[int] | Array
     tools: Sequence[Any] | None  # With a list of `messages` only.
     chat_template_kwargs: Mapping[str, Any] | None  # With a list of `messages` only.
@@ -78,7 +81,7 @@ class EndpointScore:
     rank: int
     matched_blocks: int
     matched_tokens: int
-    reusable_tokens: int  # What the engine will not compute again.
+    reusable_tokens: int  # What the engine would reuse if it began now.
     by_medium: dict[str, int]
     score: float  # Reusable tokens, weighted by medium, over the prompt's: 0 to 1.
     trust: str  # "exact", "partial", "suspect" or "estimated".
@@ -92,6 +95,7 @@ class EndpointScore:
     learning: str | None = None  # After missed events: `checking`, `linking` or `done`.
     trust_reason: str | None = None  # Why it is `suspect` or `partial`, such as `upper_bound`.
     candidate: str | None = None  # Its entry in `candidates`, if that is a URL or a name.
+    weighted_tokens: int = 0  # The number to schedule by. It allows for tiers, hybrid models and trust.
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 import unittest
 from collections import Counter
@@ -55,6 +56,25 @@ class Affinity(unittest.TestCase):
                     scorers.add(first)
                 self.assertEqual(scorers, set(URLS), name)
 
+    def test_a_body_in_bytes_goes_to_the_scorer_of_the_parsed_body(self) -> None:
+        schema = {"input": [], "system": "nested", "instructions": "nested"}
+        for number in range(10):
+            messages = turns("Hi", "Hello!", f"Caf\u00e9 {number}? " * 60, "Yes.", "And?")
+            bodies: list[tuple[str, dict[str, Any]]] = [
+                ("chat", {"messages": [{"role": "system", "content": RULES}, *messages]}),
+                ("chat", {"tools": [schema], "messages": messages}),
+                ("messages", {"system": RULES, "messages": messages}),
+                ("messages", {"messages": messages, "system": RULES, "tools": []}),
+                ("messages", {"messages": messages, "system": RULES, "tools": [schema]}),
+                ("responses", {"input": messages, "instructions": RULES}),
+                ("responses", {"input": f"{number}{RULES}"}),
+                ("completion", {"prompt": f"{number}{RULES}"}),
+                ("completion", {"prompt": [number, 2]}),
+            ]
+            for field, body in bodies:
+                forms = [json.dumps(body).encode(), json.dumps(body, ensure_ascii=False, indent=1).encode("utf-16")]
+                self.assertEqual({scorer_of({field: form}) for form in forms}, {scorer_of({field: body})}, body.keys())
+
     def test_a_growing_text_stays(self) -> None:
         for number in range(10):
             text = f"{number}{RULES}"
@@ -82,6 +102,7 @@ class Affinity(unittest.TestCase):
 
     def test_a_malformed_prompt_is_left_to_the_scorer(self) -> None:
         prompts: list[Any] = [7, [], [None], {"messages": [{"content": [1, {"text": 2}]}]}, "\ud83d"]
+        prompts += [b'{"messages":[}', b'{"messages":[]}', b'{"messages":[null,{}]}', b'{"\xff"}']
         for prompt in prompts:
             self.assertIn(scorer_of({"chat": prompt}), URLS)
 

@@ -23,6 +23,16 @@ fn python_client_passes_its_scorer_affinity_tests() {
 }
 
 #[test]
+fn python_client_passes_its_failover_tests() {
+    passes("test_failover.py");
+}
+
+#[test]
+fn python_client_passes_its_tests_of_bodies_in_bytes() {
+    passes("test_raw_body.py");
+}
+
+#[test]
 fn python_client_passes_its_overload_tests() {
     passes("test_overload.py");
 }
