@@ -19,6 +19,7 @@ frontEnd: picker
 # Your gateway's implementation, for which the chart adds the resources that it needs:
 # none, envoy-gateway, istio, gke, agentgateway, nginx, ack.
 # docs/reference/helm-chart.md#gateway-providers has the limits of each.
+# NGINX Gateway Fabric ignores the picker's refusals, so load shedding needs frontEnd: gateway there.
 provider: none
 
 # The engines' pods.
