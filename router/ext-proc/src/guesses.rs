@@ -8,11 +8,48 @@
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::{Engine, Outcome};
 use router_openai::Usage;
 use tokio::time::{Instant, Sleep, sleep};
+
+use crate::stream::{Event, MODE_FULL_DUPLEX_STREAMED};
+
+/// A proxy that closes its side of the stream so soon after the request has not waited for a client to leave.
+const CLOSED_WITH_REQUEST: Duration = Duration::from_millis(100);
+
+/// What a stream has told of whether its proxy will show the response.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ResponseVisibility {
+    #[default]
+    Unknown,
+    /// Envoy has declared that it sends the body.
+    Body,
+    /// Envoy has declared that it sends no body. It does not say whether it sends the headers.
+    NoBody,
+    /// The proxy has declared nothing, and has closed its side with the request, like NGINX Gateway Fabric.
+    Hidden,
+}
+
+impl ResponseVisibility {
+    /// `last_message_at` is the time of the request's latest part.
+    pub(crate) fn note(&mut self, event: &Event, last_message_at: Instant) {
+        *self = match event {
+            Event::Protocol(modes) if modes.response_body == MODE_FULL_DUPLEX_STREAMED => {
+                Self::Body
+            }
+            Event::Protocol(_) => Self::NoBody,
+            Event::HalfClosed
+                if *self == Self::Unknown && last_message_at.elapsed() <= CLOSED_WITH_REQUEST =>
+            {
+                Self::Hidden
+            }
+            _ => return,
+        };
+    }
+}
 
 /// Dropping it means that Envoy has closed the stream before the response's end.
 pub(crate) struct EnvoyResponseObserver {
@@ -20,6 +57,7 @@ pub(crate) struct EnvoyResponseObserver {
     /// The first choice and its fallbacks, until Envoy says which endpoint serves the request.
     endpoints: Vec<Arc<Engine>>,
     progress: ResponseStage,
+    pub(crate) visibility: ResponseVisibility,
     output_at: Instant,
     /// Kept across the parts of a response, so that a token sets no timer.
     silence_check: Option<Pin<Box<Sleep>>>,
@@ -38,6 +76,7 @@ impl EnvoyResponseObserver {
             observer,
             endpoints,
             progress: ResponseStage::NoResponse,
+            visibility: ResponseVisibility::Unknown,
             output_at: Instant::now(),
             silence_check: None,
         }
@@ -107,13 +146,27 @@ impl EnvoyResponseObserver {
     }
 
     fn guess_what_was_hidden(&mut self) {
-        // Where Envoy shows no responses, the end of a request stands for its first token.
-        if self.observer.has_never_seen_response() {
+        if self.is_response_hidden() {
+            self.observer.on(RequestEvent::ResponseHidden);
+        } else if self.observer.has_never_seen_response() {
+            // Where Envoy shows no responses, the end of a request stands for its first token.
             self.observer.on(RequestEvent::PrefixAssumed);
         }
         if self.progress == ResponseStage::Responded(200) {
             self.observer.on(RequestEvent::BodyHidden);
         }
+    }
+
+    /// Whether the request goes on after its stream's end. Otherwise its client has left, or it has a response.
+    fn is_response_hidden(&self) -> bool {
+        let shows_nothing = match self.visibility {
+            ResponseVisibility::Body => false,
+            ResponseVisibility::Hidden => true,
+            ResponseVisibility::Unknown | ResponseVisibility::NoBody => {
+                self.observer.has_never_seen_response()
+            }
+        };
+        shows_nothing && self.progress == ResponseStage::NoResponse
     }
 
     /// Envoy may have used an endpoint that the decision did not name.
@@ -148,6 +201,7 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
+    use crate::envoy::BodySendModes;
 
     struct Recorder {
         events: Arc<Mutex<Vec<String>>>,
@@ -175,8 +229,8 @@ mod tests {
         // Whether Envoy has shown any response so far, this response, its end, and the events.
         #[rustfmt::skip]
         let table = [
-            (false, None, None, "PrefixAssumed Unobserved(Abandoned)"),
-            (false, None, Some(End::Cancelled), "PrefixAssumed Cancelled"),
+            (false, None, None, "ResponseHidden Unobserved(Abandoned)"),
+            (false, None, Some(End::Cancelled), "ResponseHidden Cancelled"),
             (true, None, None, "Unobserved(Abandoned)"),
             (true, Some((200, None)), None, "Responded(200) BodyHidden Unobserved(Unknown)"),
             (true, Some((200, None)), Some(End::Complete), "Responded(200) PromptComputed BodyHidden Complete"),
@@ -203,6 +257,46 @@ mod tests {
             }
 
             assert_eq!(events.lock().unwrap().join(" "), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_end_without_a_response_is_a_cancellation_only_where_responses_are_shown() {
+        let (duplex, no_body) = (Some(MODE_FULL_DUPLEX_STREAMED), Some(0));
+        // Whether any response was shown so far, the declared mode, the time until the end, and the first event.
+        let table = [
+            (true, None, 0, "ResponseHidden"),
+            (true, None, 500, "Unobserved(Abandoned)"),
+            (false, None, 500, "ResponseHidden"),
+            (true, duplex, 0, "Unobserved(Abandoned)"),
+            (false, duplex, 0, "PrefixAssumed"),
+            (true, no_body, 0, "Unobserved(Abandoned)"),
+            (false, no_body, 0, "ResponseHidden"),
+        ];
+
+        for (row, (shows_responses, mode, millis, expected)) in table.into_iter().enumerate() {
+            let events = Arc::<Mutex<Vec<String>>>::default();
+            let recorder = Recorder {
+                events: Arc::clone(&events),
+                has_never_seen_response: !shows_responses,
+            };
+            let mut observer = EnvoyResponseObserver::new(Box::new(recorder), Vec::new());
+
+            let requested_at = Instant::now();
+            if let Some(response_body) = mode {
+                let modes = BodySendModes {
+                    request_body: MODE_FULL_DUPLEX_STREAMED,
+                    response_body,
+                };
+                observer
+                    .visibility
+                    .note(&Event::Protocol(modes), requested_at);
+            }
+            sleep(Duration::from_millis(millis)).await;
+            observer.visibility.note(&Event::HalfClosed, requested_at);
+            drop(observer);
+
+            assert_eq!(events.lock().unwrap()[0], expected, "row {row}");
         }
     }
 }

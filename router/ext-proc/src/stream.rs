@@ -43,7 +43,7 @@ use response::ResponsePhase;
 
 /// Envoy's `BodySendMode`.
 const MODE_NONE: i32 = 0;
-const MODE_FULL_DUPLEX_STREAMED: i32 = 4;
+pub(crate) const MODE_FULL_DUPLEX_STREAMED: i32 = 4;
 
 /// What all streams have in common.
 #[derive(Debug, Clone, Copy)]

@@ -234,6 +234,7 @@ impl TrackedRequest {
             }
             Effect::NoteFailure(kind) => self.summary.failure = Some(kind),
             Effect::EndPrefill => self.in_flight.end_prefill(),
+            Effect::CountUntilSampled => self.in_flight.count_until_sampled(&self.engine),
             Effect::ConfirmPrefix => self.confirm_prefix(),
             Effect::DistrustPrefixes => self.with_pending_prefix(PendingPrefix::refused),
             Effect::WithdrawPrompt => {

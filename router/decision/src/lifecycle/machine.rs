@@ -87,6 +87,8 @@ pub(super) enum Effect<'a> {
     NoteFailure(RefusedKind),
     /// The prompt stops counting as work that the engine has to do.
     EndPrefill,
+    /// The request goes on counting after its end, until the engine's metrics can show it.
+    CountUntilSampled,
     ConfirmPrefix,
     /// Distrusts the engine's speculative routes.
     DistrustPrefixes,
@@ -182,6 +184,10 @@ impl Machine {
             RequestEvent::PrefixAssumed => {
                 emit(Effect::ConfirmPrefix);
                 emit(Effect::EndPrefill);
+            }
+            RequestEvent::ResponseHidden => {
+                emit(Effect::ConfirmPrefix);
+                emit(Effect::CountUntilSampled);
             }
             RequestEvent::BodyHidden => {
                 emit(Effect::EndPrefill);

@@ -91,6 +91,9 @@ pub enum RequestEvent<'a> {
     PromptComputed,
     /// The engine probably holds the prompt. This says nothing about its health or its speed.
     PrefixAssumed,
+    /// A proxy sends the request on, and will show nothing of its response. The engine probably holds the
+    /// prompt soon, and the request counts as load until the engine's metrics can show it.
+    ResponseHidden,
     /// The front end will show no more of a successful response's body.
     BodyHidden,
 

@@ -3,6 +3,8 @@
 //! The [`RequestLedger`] of `router/cost` does the accounting. This file gives it a clock, a lock and guards, and
 //! `live/requests.rs` connects it to the other pickers.
 
+mod hidden;
+
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,7 +15,7 @@ use router_cost::{
     RequestLedger, SelectionRequest, SentRequest, select, share_of_others,
 };
 use router_monitor::{Engine, EngineId, InFlightLoadSource, KeepPollingGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::Placement;
@@ -29,6 +31,8 @@ pub(crate) struct InFlightTracker {
     /// If they have only hidden them, no request waits for one.
     has_seen_token: AtomicBool,
     has_missed_token: AtomicBool,
+    /// One for each request that outlives its guard.
+    hidden_permits: Arc<Semaphore>,
 }
 
 /// The records, locked during a pick so that the next pick sees its result.
@@ -52,6 +56,8 @@ pub(crate) struct InFlightGuard {
     is_prefilling: bool,
     /// The request was tried elsewhere first, so its time says nothing about this engine.
     has_moved: bool,
+    /// [`count_until_sampled`](Self::count_until_sampled) ends the request.
+    is_detached: bool,
     _polling: KeepPollingGuard,
 }
 
@@ -64,6 +70,7 @@ impl InFlightTracker {
             changes: Arc::default(),
             has_seen_token: AtomicBool::new(false),
             has_missed_token: AtomicBool::new(false),
+            hidden_permits: Arc::new(Semaphore::new(hidden::REQUESTS_MAX)),
         })
     }
 
@@ -230,6 +237,7 @@ impl LockedLedger<'_> {
             rank,
             is_prefilling: true,
             has_moved: false,
+            is_detached: false,
             _polling: engine.keep_polled(),
         }
     }
@@ -353,6 +361,9 @@ impl InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
+        if self.is_detached {
+            return;
+        }
         self.refused();
 
         let mut records = self.tracker.lock();

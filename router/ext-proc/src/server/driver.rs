@@ -18,7 +18,7 @@ use super::answers::{Answers, QueuedResponse};
 use super::limits::{BufferReservation, SharedStreamResources, StreamPermit};
 use super::messages::{GrpcMessageReader, HEADERS_BYTES_MAX, MessageReadError};
 use crate::envoy::ProcessingRequest;
-use crate::guesses::EnvoyResponseObserver;
+use crate::guesses::{EnvoyResponseObserver, ResponseVisibility};
 use crate::stream::{
     Action, BufferedRequest, Event, MessageToEnvoy, ProtocolViolation, Route, Stream,
     StreamSettings, WaitsFor,
@@ -35,6 +35,7 @@ pub(super) struct StreamDriver {
     answers: Answers,
     stream: Stream,
     observer: Option<EnvoyResponseObserver>,
+    visibility: ResponseVisibility,
     decision: Option<BoxFuture<'static, Result<Routed, Refused>>>,
     /// Accounts for the response chunk that is being sent back.
     response_bytes: Option<BufferReservation>,
@@ -70,6 +71,7 @@ impl StreamDriver {
             answers,
             stream,
             observer: None,
+            visibility: ResponseVisibility::Unknown,
             decision: None,
             response_bytes: None,
             arrived: now,
@@ -254,6 +256,11 @@ impl StreamDriver {
     async fn apply(&mut self, event: Event) -> ControlFlow<()> {
         if let Event::Refused(refused) = &event {
             self.context.decide.refused("", None, refused.kind);
+        }
+
+        self.visibility.note(&event, self.last_message_at);
+        if let Some(observer) = &mut self.observer {
+            observer.visibility = self.visibility;
         }
 
         let actions = self.stream.on(event);

@@ -46,6 +46,7 @@ fn each_event_of_a_response_has_its_state_and_its_effects() {
 
         (AwaitingToken(200), PromptComputed, AwaitingToken(200), "ConfirmPrefix EndPrefill AttemptProgressed"),
         (AwaitingStream, PrefixAssumed, AwaitingStream, "ConfirmPrefix EndPrefill"),
+        (AwaitingStream, ResponseHidden, AwaitingStream, "ConfirmPrefix CountUntilSampled"),
         (AwaitingToken(200), BodyHidden, AwaitingToken(200), "EndPrefill NoteStreamWithoutToken"),
         (Answering(200), BodyHidden, Answering(200), "EndPrefill"),
         (Answering(404), ModelMayBeMissing, Answering(404), "CheckEngine"),
