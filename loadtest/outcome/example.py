@@ -14,7 +14,6 @@ from aiohttp import ClientSession
 from api_server import RANK_HEADER
 from callers import CALLS_AT_ONCE, Pool, body_of, send_over_http
 from clients import Chat
-from play_layout import MODEL
 from results import Result, Run
 from sources import file_bytes
 
@@ -35,8 +34,7 @@ class ThroughExample:
 
         loop = asyncio.get_running_loop()
         choice, scores = await loop.run_in_executor(self._threads, self._pick, chat)
-        # A variant of the example may return just the name.
-        address, _, rank = getattr(choice, "engine", choice).partition("#")
+        address, _, rank = choice.engine.partition("#")
         try:
             response = await send_over_http(self._session, address, chat, {RANK_HEADER: rank} if rank else {})
         finally:
@@ -79,7 +77,7 @@ def start_examples(run: Run, url: str, session: ClientSession, pool: Pool, resul
     logging.getLogger().addHandler(WarningCollector(result.warnings))
 
     example = load_example(run)
-    schedulers = [example.Scheduler(url, MODEL, pool.rank_names) for _ in range(run.copies)]
+    schedulers = [example.Scheduler(url, pool.rank_names) for _ in range(run.copies)]
     return [ThroughExample(scheduler, session, pool, result) for scheduler in schedulers]
 
 

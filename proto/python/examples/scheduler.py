@@ -25,6 +25,11 @@ class Choice(NamedTuple):
     keys: list[str]
 
 
+def worth(result: kvatlas.EndpointScore, prompt_tokens: int) -> int:
+    # 1. Ignore short matches.
+    return result.weighted_tokens if result.matched_tokens >= 0.4 * prompt_tokens else 0
+
+
 class Rule:
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -32,15 +37,13 @@ class Rule:
         self.sent_to: dict[str, str] = {}
 
     def choose(self, tokens: dict[str, int], prompt_tokens: int, keys: list[str], block_size: int) -> Choice:
-        """`tokens` has the `weighted_tokens` of every ready engine, or 0."""
+        """`tokens` has the `worth` of every ready engine, or 0."""
         with self.lock:
-            # 1. Add the prompts that are still open.
+            # 2. Add the prompts that are still open.
             for blocks, key in enumerate(keys, 1):
-                if (engine := self.sent_to.get(key)) and engine in tokens:
+                engine = self.sent_to.get(key, "")
+                if engine in tokens and blocks * block_size >= 0.4 * prompt_tokens:
                     tokens[engine] = max(tokens[engine], blocks * block_size)
-
-            # 2. Ignore short matches.
-            tokens = {engine: count if count >= 0.4 * prompt_tokens else 0 for engine, count in tokens.items()}
 
             # 3. Skip busy engines.
             load = self.open_requests
@@ -72,27 +75,30 @@ def route_keys(scores: kvatlas.Scores) -> tuple[list[str], int]:
 class Scheduler:
     """Threads may share it. `options` are those of `kvatlas.Client`. Assign the ready engines to `engines`."""
 
-    def __init__(self, url: str, model: str, engines: list[str], **options: Any) -> None:
+    def __init__(self, url: str, engines: list[str], **options: Any) -> None:
         self.scorer = kvatlas.Client(url, **{"timeout": TIMEOUT_SECONDS, **options})
-        self.model = model
         self.engines = engines
         self.rule = Rule()
 
     def pick(self, **prompt: Any) -> Choice:
-        """Takes the prompt as `Client.score` does."""
+        """Takes the prompt as `Client.score` does: `chat=body`, or `model` with `text` or `tokens`."""
         # A result repeats a candidate that is a URL, however the index names that engine.
         names = {engine if "://" in engine else f"http://{engine}": engine for engine in self.engines}
+        if not names:
+            raise LookupError("no engine is ready")
+
         tokens = dict.fromkeys(names.values(), 0)
         try:
-            scores = self.scorer.score(self.model, candidates=list(names), include_route_keys=True, **prompt)
+            scores = self.scorer.score(candidates=list(names), include_route_keys=True, **prompt)
         except kvatlas.Error as error:
             logging.warning("choosing by load alone: %s", error)
             return self.rule.choose(tokens, 0, [], 0)
 
+        prompt_tokens = scores.prompt_tokens or 0
         for result in scores.endpoints:
             if engine := names.get(result.candidate or ""):
-                tokens[engine] = max(tokens[engine], result.weighted_tokens)
-        return self.rule.choose(tokens, scores.prompt_tokens or 0, *route_keys(scores))
+                tokens[engine] = max(tokens[engine], worth(result, prompt_tokens))
+        return self.rule.choose(tokens, prompt_tokens, *route_keys(scores))
 
     def finish(self, choice: Choice) -> None:
         """Call it once for each choice, when the response has ended or failed."""
@@ -100,6 +106,7 @@ class Scheduler:
 
 
 if __name__ == "__main__":
-    scheduler = Scheduler(sys.argv[1], sys.argv[2], sys.argv[3:])
+    url, model, *engines = sys.argv[1:]
+    scheduler = Scheduler(url, engines)
     for line in sys.stdin:
-        print(scheduler.pick(text=line.rstrip("\n")).engine, flush=True)
+        print(scheduler.pick(model=model, text=line.rstrip("\n")).engine, flush=True)

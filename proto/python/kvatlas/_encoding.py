@@ -52,12 +52,17 @@ def encode(request: Mapping[str, Any], *, pack_tokens: bool = True, objects: Seq
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise invalid(None, f"the request cannot be sent: {error}") from error
     for name, content in raw.items():
-        body = b'%b%b"%b":%b}' % (body[:-1], b"" if body == b"{}" else b",", name.encode(), content)
+        body = _with_last_member(body, name, content)
     if not (packed and pack_tokens):
         return body
     # Base64 needs no escaping, which would take longer than all else.
     rest = b"," + body[1:] if fields or raw else b"}"
     return b'{"token_ids_le":"%b"%b' % (b2a_base64(packed, newline=False), rest)
+
+
+def _with_last_member(body: bytes, name: str, value: bytes) -> bytes:
+    opening = b"{" if body == b"{}" else body[:-1] + b","
+    return b'%b"%b":%b}' % (opening, name.encode(), value)
 
 
 def _wrap_messages(fields: dict[str, Any]) -> None:

@@ -283,13 +283,14 @@ def _probing(server: Server, until: float) -> Iterator[None]:
     """Renews the demotion of a server that has not answered since its failure, for the time of one call."""
     before = server.demoted_until
     renewed = until + _DEMOTION_SECONDS
-    if 0 < before < renewed:
+    is_probe = 0 < before < renewed
+    if is_probe:
         server.demoted_until = renewed
     try:
         yield
     finally:
         # A call with a wrong argument says nothing about the server.
-        if server.demoted_until == renewed != before:
+        if is_probe and server.demoted_until == renewed:
             server.demoted_until = before
 
 

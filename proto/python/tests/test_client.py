@@ -123,8 +123,8 @@ class Fleet(unittest.TestCase):
 
         engines = [self.fleet["endpoint"], *(f"10.9.8.{number}:8000" for number in range(7))]
         for _ in range(5):
-            scheduler = Scheduler(self.fleet["url"], self.model, engines, timeout=60)
-            self.assertEqual(scheduler.pick(chat=self.fleet["chat"]).engine, self.fleet["endpoint"])
+            scheduler = Scheduler(self.fleet["url"], engines, timeout=60)
+            self.assertEqual(scheduler.pick(model=self.model, chat=self.fleet["chat"]).engine, self.fleet["endpoint"])
 
     def test_the_batch_puts_common_beginnings_together(self):
         lines = self.example("batch.py", prompts="a cat\n\nthe dog\na cat sleeps\n")

@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "proto/python/examples/scheduler.py"
 sys.path.insert(0, str(EXAMPLE.parent))
 
-from scheduler import Rule, Scheduler  # noqa: E402
+from scheduler import Rule, Scheduler, worth  # noqa: E402
 
 ENGINES = [f"10.0.0.{number}:8000" for number in range(8)]
 
@@ -77,8 +77,14 @@ class ExampleRule(unittest.TestCase):
             with self.subTest(case["name"]):
                 rule = Rule()
                 rule.open_requests.update(by_engine(case["open_requests"]))
+                matches = case.get("matched_tokens", case["weighted_tokens"])
+                results = [
+                    result(weighted_tokens=weighted, matched_tokens=matches[number])
+                    for number, weighted in enumerate(case["weighted_tokens"])
+                ]
+                tokens = [worth(each, case["prompt_tokens"]) for each in scores(endpoints=results).endpoints]
 
-                choice = rule.choose(by_engine(case["tokens"]), case["prompt_tokens"], [], 0)
+                choice = rule.choose(by_engine(tokens), case["prompt_tokens"], [], 0)
 
                 self.assertEqual(choice.engine, ENGINES[case["chosen"]])
 
@@ -91,6 +97,13 @@ class ExampleRule(unittest.TestCase):
 
         self.assertEqual(len({choice.engine for choice in choices}), 1)
         self.assertEqual((rule.sent_to, +rule.open_requests), ({}, Counter()))
+
+    def test_open_prompts_with_short_common_prefix_spread(self) -> None:
+        rule = Rule()
+
+        choices = [rule.choose(dict.fromkeys(ENGINES, 0), 50, ["a", own, own * 2], 16) for own in "12345678"]
+
+        self.assertCountEqual([choice.engine for choice in choices], ENGINES)
 
     def test_open_prompt_does_not_draw_requests_to_engine_that_has_left(self) -> None:
         rule = Rule()
@@ -108,15 +121,15 @@ class ExampleRule(unittest.TestCase):
 
     def test_guide_prints_examples_rule(self) -> None:
         guide = (ROOT / "docs/guides/integrations/index-service.md").read_text()
-        printed = guide[guide.index("class Rule:") :].split("```")[0]
+        printed = guide[guide.index("def worth(") :].split("```")[0]
 
         self.assertIn(printed + "\n\n", EXAMPLE.read_text())
 
 
 class ExampleScheduler(unittest.TestCase):
     def test_results_find_their_engine_and_rank_by_candidate(self) -> None:
-        scheduler = Scheduler("http://127.0.0.1:1", "m", [f"{engine}#{rank}" for engine in ENGINES for rank in (0, 1)])
-        holder = result(address="10.0.0.5", rank=1, candidate="http://10.0.0.5:8000#1", weighted_tokens=96)
+        scheduler = Scheduler("http://127.0.0.1:1", [f"{engine}#{rank}" for engine in ENGINES for rank in (0, 1)])
+        holder = result(address="10.0.0.5", candidate="http://10.0.0.5:8000#1", matched_tokens=96, weighted_tokens=96)
 
         with mock.patch.object(scheduler.scorer, "score", return_value=scores(prompt_tokens=100, endpoints=[holder])):
             chosen = {scheduler.pick(text="Hi").engine for _ in range(4)}
@@ -124,7 +137,7 @@ class ExampleScheduler(unittest.TestCase):
         self.assertEqual(chosen, {"10.0.0.5:8000#1"})
 
     def test_failed_calls_choose_by_load(self) -> None:
-        scheduler = Scheduler("http://127.0.0.1:1", "m", ENGINES)
+        scheduler = Scheduler("http://127.0.0.1:1", ENGINES)
         failure = kvatlas.Error("unavailable", "no scorer answers")
 
         with mock.patch.object(scheduler.scorer, "score", side_effect=failure), self.assertLogs():

@@ -70,7 +70,14 @@ pub(crate) fn wrapped_number(object: &Map<String, Value>) -> Option<&str> {
 }
 
 fn is_wrappable(number: &str) -> bool {
-    is_integer(number) || NON_FINITE.contains(&number)
+    is_wide_integer(number) || NON_FINITE.contains(&number)
+}
+
+/// JSON allows no leading zero.
+fn is_wide_integer(number: &str) -> bool {
+    let has_leading_zero = number.trim_start_matches('-').starts_with('0');
+    let fits = number.parse::<u64>().is_ok() || number.parse::<i64>().is_ok();
+    is_integer(number) && !has_leading_zero && !fits
 }
 
 pub(crate) fn is_integer(number: &str) -> bool {
@@ -150,8 +157,7 @@ fn standard_number(number: &[u8]) -> Option<String> {
         return Some("0".to_owned());
     }
     if is_integer(number) {
-        let is_wide = number.parse::<u64>().is_err() && number.parse::<i64>().is_err();
-        return is_wide.then(|| wrapped(number));
+        return is_wide_integer(number).then(|| wrapped(number));
     }
 
     match number.parse().ok()? {
@@ -254,6 +260,7 @@ mod tests {
             ("[18446744073709551615,-9223372036854775808,-0.0]", None),
             (r#"{"NaN":NaN,"a\"Infinity\\":[Infinity,-Infinity]}"#, None),
             ("[1e400,-1E+400,-0]", Some("[Infinity,-Infinity,0]")),
+            ("[{\"\u{fdd1}\":\"007\"},{\"\u{fdd1}\":\"7\"}]", None),
         ] {
             let value = parse_json(given.as_bytes()).unwrap();
             assert_eq!(json_text(&value), written.unwrap_or(given));

@@ -41,7 +41,7 @@ pub use model::{HybridLayerKind, LoadError, Model, ModelFiles, PartlyTokenizedPr
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest,
-    PartlyParsedChatBody, PromptLogprobs, TokenizeOptions, TruncationTarget,
+    PartlyParsedChatBody, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions, TruncationTarget,
     UntokenizedPromptBytes,
 };
 pub use render::{RenderError, Template, TemplateCompileError};

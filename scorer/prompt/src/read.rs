@@ -81,13 +81,16 @@ pub(crate) struct CommonRequestFields {
     pub(crate) prompt_logprobs: PromptLogprobs,
 }
 
+/// The picker sets this field in the completion that it makes of a request for an engine's native route.
+/// No engine reads it.
+pub const REUSE_LIMIT_FIELD: &str = "kvatlas_reuse_limit";
+
 /// Whether a request asks for the log probabilities of its prompt's tokens, as each engine reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PromptLogprobs {
     vllm: bool,
     sglang: bool,
-    /// The field `kvatlas_reuse_limit`, which no engine reads. The picker sets it in the completion that
-    /// it makes of a request for an engine's native route.
+    /// From [`REUSE_LIMIT_FIELD`].
     native_limit: Option<u32>,
 }
 

@@ -269,7 +269,6 @@ impl ReplicaContent {
         }
         drop(directory);
 
-        // A snapshot has a publisher's blocks after its status.
         let is_live = matches!(time, DeltaTime::Live { .. });
         if is_live && let Some((slot, holder)) = slot.zip(holder) {
             // Queries must not wait for the directory while this waits for the index.

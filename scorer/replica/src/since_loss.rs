@@ -5,7 +5,8 @@
 //!
 //! Only publishers in profile `engine` whose trust is below `exact` have a record. The record keeps
 //! one key for about every 16 tokens, in 10 to 21 bytes. A snapshot does not say when a block was
-//! announced, so a replica that loads one begins with empty records.
+//! announced, so a replica that loads one begins with empty records. That rests on the snapshot's order:
+//! a record begins with its publisher's status, which follows the blocks.
 
 use hashbrown::{HashMap, HashSet};
 use proto_model::{BlockKey, Holder, Medium, Profile, PublisherStatus, Trust};

@@ -23,6 +23,11 @@ fn python_client_passes_its_scorer_affinity_tests() {
 }
 
 #[test]
+fn python_client_and_example_pass_their_scheduling_tests() {
+    passes("test_scheduling.py");
+}
+
+#[test]
 fn python_client_passes_its_failover_tests() {
     passes("test_failover.py");
 }

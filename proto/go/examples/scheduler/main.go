@@ -112,7 +112,7 @@ func (s *scheduler) pick(ctx context.Context, body []byte) choice {
 	}
 	for _, result := range response.GetEndpoints() {
 		if best, isEngine := tokens[result.Candidate]; isEngine {
-			tokens[result.Candidate] = max(best, result.GetWeightedTokens())
+			tokens[result.Candidate] = max(best, worth(result, response.PromptTokens))
 		}
 	}
 

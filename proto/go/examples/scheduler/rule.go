@@ -26,23 +26,28 @@ func newRule() *rule {
 	return &rule{openRequests: map[string]int{}, sentTo: map[uint64]string{}}
 }
 
-// choose takes the WeightedTokens of every ready engine, or 0. keys may be nil.
+// worth is step 1: it ignores short matches.
+func worth(result *kvatlas.EndpointScore, promptTokens uint32) uint32 {
+	if isShort(result.GetMatchedTokens(), promptTokens) {
+		return 0
+	}
+	return result.GetWeightedTokens()
+}
+
+func isShort(matchedTokens, promptTokens uint32) bool {
+	return float64(matchedTokens) < 0.4*float64(promptTokens)
+}
+
+// choose takes the worth of every ready engine, or 0. keys may be nil.
 func (r *rule) choose(tokens map[string]uint32, promptTokens uint32, keys *kvatlas.RouteKeys) choice {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 
-	// 1. Add the prompts that are still open.
+	// 2. Add the prompts that are still open.
 	for i, key := range keys.GetKeys() {
-		engine := r.sentTo[key]
-		if count, isReady := tokens[engine]; isReady {
-			tokens[engine] = max(count, uint32(i+1)*keys.BlockSize)
-		}
-	}
-
-	// 2. Ignore short matches.
-	for engine, count := range tokens {
-		if float64(count) < 0.4*float64(promptTokens) {
-			tokens[engine] = 0
+		engine, matched := r.sentTo[key], uint32(i+1)*keys.BlockSize
+		if count, isReady := tokens[engine]; isReady && !isShort(matched, promptTokens) {
+			tokens[engine] = max(count, matched)
 		}
 	}
 

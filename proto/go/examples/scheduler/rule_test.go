@@ -17,9 +17,10 @@ func TestRuleMatchesGoldenFile(t *testing.T) {
 	}
 	var cases []struct {
 		Name         string
-		PromptTokens uint32 `json:"prompt_tokens"`
-		Tokens       []uint32
-		OpenRequests []int `json:"open_requests"`
+		PromptTokens uint32   `json:"prompt_tokens"`
+		Weighted     []uint32 `json:"weighted_tokens"`
+		Matched      []uint32 `json:"matched_tokens"`
+		OpenRequests []int    `json:"open_requests"`
 		Chosen       int
 	}
 	if err := json.Unmarshal(golden, &cases); err != nil {
@@ -28,8 +29,12 @@ func TestRuleMatchesGoldenFile(t *testing.T) {
 
 	for _, test := range cases {
 		r, tokens := newRule(), map[string]uint32{}
-		for i, count := range test.Tokens {
-			tokens[strconv.Itoa(i)] = count
+		if test.Matched == nil {
+			test.Matched = test.Weighted
+		}
+		for i, weighted := range test.Weighted {
+			result := &kvatlas.EndpointScore{WeightedTokens: &weighted, MatchedTokens: test.Matched[i]}
+			tokens[strconv.Itoa(i)] = worth(result, test.PromptTokens)
 			r.openRequests[strconv.Itoa(i)] = test.OpenRequests[i]
 		}
 

@@ -123,7 +123,7 @@ impl ChatRequest {
                     .take("reasoning_effort")
                     .as_ref()
                     .and_then(effort_text),
-                variables: parse_variables(&mut fields),
+                variables: parse_variables(&mut fields, limits)?,
                 sglang: SglangFields::parse(&mut fields),
             },
             template,
@@ -178,12 +178,22 @@ fn parse_messages(
         .collect()
 }
 
-fn parse_variables(fields: &mut ObjectFields<'_>) -> Map<String, Value> {
+fn parse_variables(
+    fields: &mut ObjectFields<'_>,
+    limits: &RequestLimits,
+) -> Result<Map<String, Value>, BodyError> {
     let Some(Value::Object(mut variables)) = fields.take("chat_template_kwargs") else {
-        return Map::new();
+        return Ok(Map::new());
     };
+
+    // An engine that is asked for the tokens would run this template.
+    let template = variables.get("chat_template");
+    if limits.template_bytes == 0 && template.is_some_and(|template| !template.is_null()) {
+        return Err(BodyError::TemplateNotAllowed);
+    }
+
     variables.shift_remove("continue_final_message");
-    variables
+    Ok(variables)
 }
 
 fn parse_documents(

@@ -30,8 +30,9 @@ impl CompletionRequest {
         let mut fields = ObjectFields::of_body(body, limits)?;
         let common = fields.common(true)?;
         let prompts = match fields.take("prompt") {
+            // vLLM puts the embeddings before all other prompts.
+            _ if fields.has("prompt_embeds") => Vec::new(),
             Some(prompt) => parse_prompts(prompt, limits)?,
-            None if fields.has("prompt_embeds") => Vec::new(),
             None => return Err(fields.missing("prompt", ALLOWED)),
         };
         Ok(Self {
@@ -58,7 +59,7 @@ impl CompletionRequest {
         self.common.prompt_logprobs
     }
 
-    /// Empty if the body has only `prompt_embeds`.
+    /// Empty if the body has `prompt_embeds`.
     pub fn prompts(&self) -> &[CompletionPrompt] {
         &self.prompts
     }

@@ -6,7 +6,8 @@ use proto_model::CacheSalt;
 use serde_json::{Map, Value};
 
 use super::{
-    Body, BodyError, CommonRequestFields, PromptLogprobs, TokenizeOptions, TruncationTarget,
+    Body, BodyError, CommonRequestFields, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions,
+    TruncationTarget,
 };
 use crate::json;
 use crate::limits::RequestLimits;
@@ -186,7 +187,7 @@ impl<'a> ObjectFields<'a> {
             vllm: count.is_some() || self.has("prompt_logprobs"),
             sglang: is_completion && count.is_some_and(|count| count != 0),
             native_limit: self
-                .take("kvatlas_reuse_limit")
+                .take(REUSE_LIMIT_FIELD)
                 .as_ref()
                 .and_then(token_id_or_count),
         }

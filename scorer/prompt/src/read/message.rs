@@ -187,14 +187,18 @@ fn parse_part(part: Value, path: Path<'_>) -> Result<Option<Part>, BodyError> {
     }
 
     let mut fields = ObjectFields::of(part, path)?;
-    let kind = match fields.string("type")? {
+    let stated = fields.string("type")?;
+
+    // Without a type, or with a `uuid`, vLLM takes a multimodal part's type from its field.
+    if (stated.is_none() || fields.has("uuid"))
+        && let Some((_, modality)) = MULTIMODAL_PARTS.iter().find(|(name, _)| fields.has(name))
+    {
+        return Ok(Some(Part::Multimodal(modality)));
+    }
+    let kind = match stated {
         Some(kind) => kind,
         None if fields.has("tool_reference") => "tool_reference".to_owned(),
-        // A multimodal part may omit its type, which then follows from its field.
-        None => match MULTIMODAL_PARTS.iter().find(|(name, _)| fields.has(name)) {
-            Some((kind, _)) => (*kind).to_owned(),
-            None => return Err(fields.missing("type", "\"text\" or another part type")),
-        },
+        None => return Err(fields.missing("type", "\"text\" or another part type")),
     };
 
     if TEXT_PARTS.contains(&kind.as_str()) {

@@ -14,7 +14,8 @@ use axum::body::Bytes;
 use proto_api::{Document, Input};
 use proto_model::{MediaItem, TokenId};
 use scorer_prompt::{
-    ChatApiKind, Engine, PartlyParsedChatBody, RequestLimits, json_text, parse_json,
+    ChatApiKind, Engine, PartlyParsedChatBody, REUSE_LIMIT_FIELD, RequestLimits, json_text,
+    parse_json,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -25,7 +26,7 @@ pub(super) const TOKENIZE: &str = "/tokenize";
 const RESPONSES: &str = "/v1/responses/render";
 const MESSAGES: &str = "/v1/messages/render";
 
-/// Types of parts that only vLLM's render routes can read. They never make an engine load media.
+/// Types of parts that only vLLM's render routes can read.
 const RENDER_ONLY_PARTS: [&str; 2] = ["tool_search_output", "tool_result"];
 /// The same for parts that only SGLang's conversion knows.
 const SGLANG_PARTS: [&str; 1] = ["search_result"];
@@ -279,14 +280,16 @@ fn is_reordered_by_sglang(function: &Value) -> bool {
     from_first_null.any(|(_, value)| !value.is_null())
 }
 
-/// Removes the content parts of these types from a chat, and returns whether it had any.
+/// Removes the content parts of these types from a chat, and returns whether it had any. A part with a `uuid`
+/// stays, because it can make vLLM load media whatever its type.
 fn remove_parts(chat: &mut Map<String, Value>, kinds: &[&str]) -> bool {
     let messages = chat.get_mut("messages").and_then(Value::as_array_mut);
     let mut had_any = false;
     for message in messages.into_iter().flatten() {
         if let Some(Value::Array(parts)) = message.get_mut("content") {
             let count = parts.len();
-            parts.retain(|part| !kinds.iter().any(|kind| part["type"] == *kind));
+            let is_of_kinds = |part: &Value| kinds.iter().any(|kind| part["type"] == *kind);
+            parts.retain(|part| !is_of_kinds(part) || !part["uuid"].is_null());
             had_any |= parts.len() < count;
         }
     }
@@ -312,8 +315,17 @@ fn has_late_system(fields: &Map<String, Value>) -> bool {
     later.any(|message| message["role"] == "system")
 }
 
-/// The body of a completion with a single text prompt. Engines are not asked about several prompts.
+/// The body of a completion with a single text prompt. Engines are not asked about several prompts, and
+/// embeddings count as one.
 fn one_prompt(mut fields: Map<String, Value>) -> Option<Map<String, Value>> {
+    if fields
+        .get("prompt_embeds")
+        .is_some_and(|embeds| !embeds.is_null())
+    {
+        return None;
+    }
+    fields.shift_remove(REUSE_LIMIT_FIELD);
+
     let prompt = fields.get_mut("prompt")?;
     if let Value::Array(prompts) = prompt {
         if prompts.len() != 1 {

@@ -24,7 +24,7 @@ use crate::engines::Rendering;
 use crate::settings::Weights;
 use crate::trust::EngineTrustEvidence;
 use crate::view::{IndexReadView, Warnings};
-use matched::{EndpointMatch, MatchedBlocks};
+use matched::EndpointMatch;
 
 #[derive(Debug)]
 pub struct UnencodedScoreResponse {

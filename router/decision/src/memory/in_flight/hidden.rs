@@ -43,11 +43,14 @@ impl InFlightGuard {
         // No first token will end the prefills of later streams, so the ledger has to estimate their ends.
         self.note_stream(false);
 
-        let permit = Arc::clone(&self.tracker.hidden_permits).try_acquire_owned();
-        let (Ok(permit), Ok(runtime), false) = (permit, Handle::try_current(), self.is_detached)
-        else {
-            self.end_prefill();
+        if self.is_detached {
             return;
+        }
+        let Ok(runtime) = Handle::try_current() else {
+            return self.end_prefill();
+        };
+        let Ok(permit) = Arc::clone(&self.tracker.hidden_permits).try_acquire_owned() else {
+            return self.end_prefill();
         };
 
         // Metrics change once a step, and a step with long prompts outlasts many samples.

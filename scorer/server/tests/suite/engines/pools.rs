@@ -433,6 +433,30 @@ async fn a_chat_with_an_unknown_part_counts_as_multimodal() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engine_gets_no_media_in_parts_of_other_types_and_no_embeddings() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+    let parts = [
+        json!({"tool_reference": "x", "image_url": SECRET}),
+        json!({"type": "text", "text": "hi", "uuid": "u", "image_url": SECRET}),
+        json!({"type": "tool_result", "uuid": "u", "image_url": SECRET}),
+        json!({"type": "search_result", "uuid": "u", "image_url": SECRET}),
+    ];
+    let chats = parts.map(|part| {
+        let body = json!({"messages": [{"role": "user", "content": [part]}]});
+        Input::Chat(body.to_string().into())
+    });
+    let with_embeddings = json!({"prompt": "hi", "prompt_embeds": SECRET});
+    let completion = Input::Completion(with_embeddings.to_string().into());
+
+    for input in chats.into_iter().chain([completion]) {
+        let answer = world.score(ScoreQuery::new("m", input)).await;
+
+        assert_eq!(engines[0].requests_with(SECRET), 0, "{answer:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn engine_gets_wide_integers_and_nan_as_the_client_wrote_them() {
     let engines = start_fleet::<1>().await;
     let world = left_to(&engines).await;

@@ -161,6 +161,10 @@ async fn engine_renders_text_bodies_that_the_scorer_cannot_read() {
         (responses(json!([user, found])), true),
         (responses(json!([found, image])), false),
         (
+            chat(json!({"messages": [user], "chat_template_kwargs": {"chat_template": "x"}})),
+            false,
+        ),
+        (
             chat(json!({"messages": [user], "chat_template": "x"})),
             false,
         ),
