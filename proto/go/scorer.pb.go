@@ -12,7 +12,7 @@
 //
 // Most schedulers need only the fields under "Core" in the first three messages. They choose by
 // `weighted_tokens` and their own count of open requests. docs/guides/integrations/index-service.md
-// has a measured rule for that.
+// has a measured rule for that, and names the further fields that it uses.
 //
 // Terms in this file:
 //
@@ -350,8 +350,8 @@ const (
 	// Read it as PROMPT_EXTENT_WHOLE.
 	PromptExtent_PROMPT_EXTENT_UNSPECIFIED PromptExtent = 0
 	PromptExtent_PROMPT_EXTENT_WHOLE       PromptExtent = 1
-	// Up to the first part that is not text. Only the engine knows how many tokens an
-	// image, audio or video takes.
+	// Up to the first part that is not text, or empty with `prompt_embeds`. Only the engine knows
+	// how many tokens an image, audio or video takes.
 	PromptExtent_PROMPT_EXTENT_UNTIL_MEDIA PromptExtent = 2
 	// The first prompt of a completion with several: they all go to one endpoint.
 	PromptExtent_PROMPT_EXTENT_FIRST_PROMPT PromptExtent = 3

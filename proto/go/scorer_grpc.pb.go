@@ -12,7 +12,7 @@
 //
 // Most schedulers need only the fields under "Core" in the first three messages. They choose by
 // `weighted_tokens` and their own count of open requests. docs/guides/integrations/index-service.md
-// has a measured rule for that.
+// has a measured rule for that, and names the further fields that it uses.
 //
 // Terms in this file:
 //
