@@ -2,8 +2,8 @@
 
     python scheduler.py http://127.0.0.1:8090 Qwen/Qwen3-32B 10.0.0.1:8000 10.0.0.2:8000
 
-Prints an engine for each line of standard input. Name each data-parallel rank of an engine by itself,
-as in `10.0.0.1:8000#1`. docs/guides/integrations/index-service.md explains the rule.
+Prints an engine for each line of standard input. An engine is a URL or `host:port`. Name each data-parallel
+rank by itself, as in `10.0.0.1:8000#1`. docs/guides/integrations/index-service.md explains the rule.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ import logging
 import random
 import sys
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import kvatlas
@@ -20,55 +21,69 @@ import kvatlas
 TIMEOUT_SECONDS = 0.5
 
 
+class Match(NamedTuple):
+    weighted_tokens: int = 0
+    matched_tokens: int = 0
+
+
 class Choice(NamedTuple):
     engine: str
     keys: list[str]
 
 
-def worth(result: kvatlas.EndpointScore, prompt_tokens: int) -> int:
-    # 1. Ignore short matches.
-    return result.weighted_tokens if result.matched_tokens >= 0.4 * prompt_tokens else 0
-
-
 class Rule:
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.open_requests: Counter[str] = Counter()
-        self.sent_to: dict[str, str] = {}
+        self.load: Counter[str] = Counter()
+        self.open_keys: Counter[tuple[str, str]] = Counter()
+        self.recent_tokens: dict[str, float] = defaultdict(float)
 
-    def choose(self, tokens: dict[str, int], prompt_tokens: int, keys: list[str], block_size: int) -> Choice:
-        """`tokens` has the `worth` of every ready engine, or 0."""
+    def choose(self, matches: dict[str, Match], prompt_tokens: int, keys: list[str], block_size: int) -> Choice:
+        """`matches` has every ready engine."""
         with self.lock:
-            # 2. Add the prompts that are still open.
-            for blocks, key in enumerate(keys, 1):
-                engine = self.sent_to.get(key, "")
-                if engine in tokens and blocks * block_size >= 0.4 * prompt_tokens:
-                    tokens[engine] = max(tokens[engine], blocks * block_size)
+            # 1. Add the prompts that are still open.
+            worth, new_tokens = {}, {}
+            for engine, match in matches.items():
+                open_tokens = block_size * self.count_open(engine, keys[match.matched_tokens // block_size :])
+                worth[engine] = match.weighted_tokens + open_tokens
+                new_tokens[engine] = max(1, prompt_tokens - match.matched_tokens - open_tokens)
 
-            # 3. Skip busy engines.
-            load = self.open_requests
-            limit = 1.25 * min(load[engine] for engine in tokens)
-            longest = max(tokens.values())
-            holders = [engine for engine in tokens if tokens[engine] == longest]
-            allowed = [engine for engine in tokens if load[engine] <= limit + (8 if holders == [engine] else 1)]
+            # 2. Skip busy engines.
+            usual_load = 1.25 * min(self.load[engine] for engine in matches)
+            excess = {engine: max(0, self.load[engine] - usual_load) for engine in matches}
+            most = max(worth.values())
+            best = [engine for engine in matches if worth[engine] == most]
+            allowed = [engine for engine in matches if excess[engine] <= (8 if best == [engine] else 1)]
 
-            # 4. Take the longest match.
-            engine = max(allowed, key=lambda engine: (tokens[engine], -load[engine], random.random()))
-            load[engine] += 1
-            self.sent_to.update(dict.fromkeys(keys, engine))
-        return Choice(engine, keys)
+            # 3. Take the most worth, less a third of the work.
+            work = {engine: self.recent_tokens[engine] + new_tokens[engine] * excess[engine] for engine in allowed}
+            chosen = max(allowed, key=lambda engine: (worth[engine] - work[engine] / 3, random.random()))
+
+            # 4. Count the choice.
+            for engine in matches:
+                self.recent_tokens[engine] *= 1 - 1 / (16 * len(matches))
+            self.recent_tokens[chosen] += new_tokens[chosen]
+            self.load[chosen] += 1
+            new_keys = keys[matches[chosen].matched_tokens // block_size :]
+            self.open_keys.update((chosen, key) for key in new_keys)
+        return Choice(chosen, new_keys)
+
+    def count_open(self, engine: str, keys: list[str]) -> int:
+        return len(list(takewhile(lambda key: (engine, key) in self.open_keys, keys)))
 
     def finish(self, choice: Choice) -> None:
         with self.lock:
-            self.open_requests[choice.engine] -= 1
+            self.load[choice.engine] -= 1
             for key in choice.keys:
-                self.sent_to.pop(key, None)
+                self.open_keys[choice.engine, key] -= 1
+                if not self.open_keys[choice.engine, key]:
+                    del self.open_keys[choice.engine, key]
 
 
 def route_keys(scores: kvatlas.Scores) -> tuple[list[str], int]:
     """The prompt's block keys and their block size. There are none before the model's first KV event."""
     if not scores.route_keys:
-        return [], 0
+        return [], 1
     return scores.route_keys[0]["keys"], scores.route_keys[0]["block_size"]
 
 
@@ -87,18 +102,17 @@ class Scheduler:
         if not names:
             raise LookupError("no engine is ready")
 
-        tokens = dict.fromkeys(names.values(), 0)
+        matches = dict.fromkeys(names.values(), Match())
         try:
             scores = self.scorer.score(candidates=list(names), include_route_keys=True, **prompt)
         except kvatlas.Error as error:
             logging.warning("choosing by load alone: %s", error)
-            return self.rule.choose(tokens, 0, [], 0)
+            return self.rule.choose(matches, 0, [], 1)
 
-        prompt_tokens = scores.prompt_tokens or 0
         for result in scores.endpoints:
             if engine := names.get(result.candidate or ""):
-                tokens[engine] = max(tokens[engine], worth(result, prompt_tokens))
-        return self.rule.choose(tokens, prompt_tokens, *route_keys(scores))
+                matches[engine] = max(matches[engine], Match(result.weighted_tokens, result.matched_tokens))
+        return self.rule.choose(matches, scores.prompt_tokens or 0, *route_keys(scores))
 
     def finish(self, choice: Choice) -> None:
         """Call it once for each choice, when the response has ended or failed."""

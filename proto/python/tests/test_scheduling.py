@@ -6,6 +6,7 @@ import json
 import sys
 import unittest
 from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -17,17 +18,18 @@ ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "proto/python/examples/scheduler.py"
 sys.path.insert(0, str(EXAMPLE.parent))
 
-from scheduler import Rule, Scheduler, worth  # noqa: E402
+from scheduler import Match, Rule, Scheduler  # noqa: E402
 
 ENGINES = [f"10.0.0.{number}:8000" for number in range(8)]
+NO_MATCHES = dict.fromkeys(ENGINES, Match())
 
 
 def golden(name: str) -> Any:
     return json.loads((ROOT / "proto/golden" / name).read_text())
 
 
-def by_engine(counts: list[int]) -> dict[str, int]:
-    return {ENGINES[number]: count for number, count in enumerate(counts)}
+def by_engine(values: Iterable[Any]) -> dict[str, Any]:
+    return {ENGINES[number]: value for number, value in enumerate(values)}
 
 
 def result(**fields: Any) -> dict[str, Any]:
@@ -76,52 +78,66 @@ class ExampleRule(unittest.TestCase):
         for case in golden("rule.json"):
             with self.subTest(case["name"]):
                 rule = Rule()
-                rule.open_requests.update(by_engine(case["open_requests"]))
-                matches = case.get("matched_tokens", case["weighted_tokens"])
-                results = [
-                    result(weighted_tokens=weighted, matched_tokens=matches[number])
-                    for number, weighted in enumerate(case["weighted_tokens"])
-                ]
-                tokens = [worth(each, case["prompt_tokens"]) for each in scores(endpoints=results).endpoints]
+                rule.load.update(by_engine(case["open_requests"]))
+                rule.recent_tokens.update(by_engine(case["recent_tokens"]))
+                matches = by_engine(map(Match, case["weighted_tokens"], case["matched_tokens"]))
 
-                choice = rule.choose(by_engine(tokens), case["prompt_tokens"], [], 0)
+                choice = rule.choose(matches, case["prompt_tokens"], [], 1)
 
                 self.assertEqual(choice.engine, ENGINES[case["chosen"]])
 
     def test_burst_on_one_document_stays_together_and_is_then_forgotten(self) -> None:
         rule = Rule()
 
-        choices = [rule.choose(dict.fromkeys(ENGINES, 0), 70, ["a", "b", "c", question], 16) for question in "12345678"]
+        choices = [rule.choose(NO_MATCHES, 350, [*"abcdefghijklmnopqrst", question], 16) for question in "12345678"]
         for choice in choices:
             rule.finish(choice)
 
         self.assertEqual(len({choice.engine for choice in choices}), 1)
-        self.assertEqual((rule.sent_to, +rule.open_requests), ({}, Counter()))
+        self.assertEqual((rule.open_keys, +rule.load), ({}, Counter()))
 
-    def test_open_prompts_with_short_common_prefix_spread(self) -> None:
+    def test_cancelled_request_leaves_keys_of_other_open_requests(self) -> None:
         rule = Rule()
+        first, second = (rule.choose(NO_MATCHES, 50, ["a", "b", "c"], 16) for _ in range(2))
 
-        choices = [rule.choose(dict.fromkeys(ENGINES, 0), 50, ["a", own, own * 2], 16) for own in "12345678"]
+        rule.finish(second)
 
-        self.assertCountEqual([choice.engine for choice in choices], ENGINES)
+        self.assertEqual(rule.choose(NO_MATCHES, 50, ["a", "b", "c"], 16).engine, first.engine)
 
-    def test_open_prompt_does_not_draw_requests_to_engine_that_has_left(self) -> None:
+    def test_open_prompt_adds_nothing_to_blocks_that_index_lists(self) -> None:
         rule = Rule()
-        rule.choose({"gone": 0}, 20, ["a"], 16)
+        system = Match(weighted_tokens=16, matched_tokens=32)
+        rule.choose({"other": Match()}, 40, ["a", "b"], 16)
+        rule.recent_tokens.clear()
 
-        self.assertEqual(rule.choose({"ready": 0}, 20, ["a"], 16).engine, "ready")
+        matches = {"other": system, "own": Match(weighted_tokens=24, matched_tokens=48)}
 
-    def test_long_system_prompt_at_one_engine_spreads_evenly(self) -> None:
+        self.assertEqual(rule.choose(matches, 50, ["a", "b", "c"], 16).engine, "own")
+
+    def test_system_prompt_spreads_over_open_requests(self) -> None:
         rule = Rule()
 
         for chat in range(100):
-            rule.choose({**dict.fromkeys(ENGINES, 0), ENGINES[0]: 32}, 50, ["a", "b", str(chat)], 16)
+            rule.choose({**NO_MATCHES, ENGINES[0]: Match(320, 320)}, 340, [*"abcdefghijklmnopqrst", str(chat)], 16)
 
-        self.assertGreaterEqual(min(rule.open_requests[engine] for engine in ENGINES), 8)
+        self.assertGreaterEqual(min(rule.load[engine] for engine in ENGINES), 8)
+
+    def test_system_prompt_spreads_with_one_request_at_a_time(self) -> None:
+        rule = Rule()
+        matches = dict(NO_MATCHES)
+        chats: Counter[str] = Counter()
+
+        for _ in range(80):
+            choice = rule.choose(matches, 1500, [], 1)
+            rule.finish(choice)
+            matches[choice.engine] = Match(1000, 1000)
+            chats[choice.engine] += 1
+
+        self.assertGreaterEqual(min(chats[engine] for engine in ENGINES), 4)
 
     def test_guide_prints_examples_rule(self) -> None:
         guide = (ROOT / "docs/guides/integrations/index-service.md").read_text()
-        printed = guide[guide.index("def worth(") :].split("```")[0]
+        printed = guide[guide.index("class Rule:") :].split("```")[0]
 
         self.assertIn(printed + "\n\n", EXAMPLE.read_text())
 

@@ -106,13 +106,13 @@ func (s *scheduler) pick(ctx context.Context, body []byte) choice {
 		log.Print("choosing by load alone: ", err)
 	}
 
-	tokens := map[string]uint32{}
+	results := map[string]*kvatlas.EndpointScore{}
 	for _, engine := range s.engines {
-		tokens[engine] = 0
+		results[engine] = nil
 	}
 	for _, result := range response.GetEndpoints() {
-		if best, isEngine := tokens[result.Candidate]; isEngine {
-			tokens[result.Candidate] = max(best, worth(result, response.PromptTokens))
+		if best, isEngine := results[result.Candidate]; isEngine && result.GetWeightedTokens() >= best.GetWeightedTokens() {
+			results[result.Candidate] = result
 		}
 	}
 
@@ -121,5 +121,5 @@ func (s *scheduler) pick(ctx context.Context, body []byte) choice {
 	if lists := response.GetRouteKeys(); len(lists) > 0 {
 		keys = lists[0]
 	}
-	return s.rule.choose(tokens, response.GetPromptTokens(), keys)
+	return s.rule.choose(results, response.GetPromptTokens(), keys)
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"math"
 	"math/rand/v2"
-	"slices"
 	"sync"
 
 	"example.com/kvatlas"
@@ -11,10 +10,16 @@ import (
 
 // rule has the four steps that docs/guides/integrations/index-service.md explains.
 type rule struct {
-	mutex        sync.Mutex
-	openRequests map[string]int
-	// An engine for each block key of the open requests.
-	sentTo map[uint64]string
+	mutex sync.Mutex
+	// Each engine's open requests.
+	load         map[string]int
+	openKeys     map[engineKey]int
+	recentTokens map[string]float64
+}
+
+type engineKey struct {
+	engine string
+	key    uint64
 }
 
 type choice struct {
@@ -22,80 +27,91 @@ type choice struct {
 	keys   []uint64
 }
 
+// option is what one engine offers a request.
+type option struct {
+	choice
+	worth     float64
+	newTokens float64
+}
+
 func newRule() *rule {
-	return &rule{openRequests: map[string]int{}, sentTo: map[uint64]string{}}
+	return &rule{load: map[string]int{}, openKeys: map[engineKey]int{}, recentTokens: map[string]float64{}}
 }
 
-// worth is step 1: it ignores short matches.
-func worth(result *kvatlas.EndpointScore, promptTokens uint32) uint32 {
-	if isShort(result.GetMatchedTokens(), promptTokens) {
-		return 0
-	}
-	return result.GetWeightedTokens()
-}
-
-func isShort(matchedTokens, promptTokens uint32) bool {
-	return float64(matchedTokens) < 0.4*float64(promptTokens)
-}
-
-// choose takes the worth of every ready engine, or 0. keys may be nil.
-func (r *rule) choose(tokens map[string]uint32, promptTokens uint32, keys *kvatlas.RouteKeys) choice {
+// choose takes the result of every ready engine. A result may be nil, and so may keys.
+func (r *rule) choose(results map[string]*kvatlas.EndpointScore, promptTokens uint32, keys *kvatlas.RouteKeys) choice {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 
-	// 2. Add the prompts that are still open.
-	for i, key := range keys.GetKeys() {
-		engine, matched := r.sentTo[key], uint32(i+1)*keys.BlockSize
-		if count, isReady := tokens[engine]; isReady && !isShort(matched, promptTokens) {
-			tokens[engine] = max(count, matched)
-		}
+	// 1. Add the prompts that are still open.
+	var options []option
+	for engine, result := range results {
+		options = append(options, r.optionAt(engine, result, promptTokens, keys))
 	}
 
-	// 3. Skip busy engines.
-	allowed := r.allowed(tokens)
+	// 2. Skip busy engines, and 3. take the most worth, less a third of the work.
+	chosen := r.best(options)
 
-	// 4. Take the longest match.
-	rand.Shuffle(len(allowed), func(i, j int) { allowed[i], allowed[j] = allowed[j], allowed[i] })
-	engine := slices.MaxFunc(allowed, func(a, b string) int {
-		if tokens[a] != tokens[b] {
-			return int(tokens[a]) - int(tokens[b])
-		}
-		return r.openRequests[b] - r.openRequests[a]
-	})
-
-	r.openRequests[engine]++
-	for _, key := range keys.GetKeys() {
-		r.sentTo[key] = engine
+	// 4. Count the choice.
+	for engine := range results {
+		r.recentTokens[engine] *= 1 - 1/float64(16*len(results))
 	}
-	return choice{engine: engine, keys: keys.GetKeys()}
+	r.recentTokens[chosen.engine] += chosen.newTokens
+	r.load[chosen.engine]++
+	for _, key := range chosen.keys {
+		r.openKeys[engineKey{chosen.engine, key}]++
+	}
+	return chosen.choice
 }
 
-// allowed always includes the engine with the fewest open requests.
-func (r *rule) allowed(tokens map[string]uint32) []string {
-	fewest, longest := math.MaxInt, uint32(0)
-	for engine, count := range tokens {
-		fewest = min(fewest, r.openRequests[engine])
-		longest = max(longest, count)
+func (r *rule) optionAt(engine string, result *kvatlas.EndpointScore, promptTokens uint32, keys *kvatlas.RouteKeys) option {
+	matched, blockSize := result.GetMatchedTokens(), max(1, keys.GetBlockSize())
+	newKeys := keys.GetKeys()[min(int(matched/blockSize), len(keys.GetKeys())):]
+
+	openTokens := 0.0
+	for _, key := range newKeys {
+		if r.openKeys[engineKey{engine, key}] == 0 {
+			break
+		}
+		openTokens += float64(blockSize)
 	}
 
-	holders := 0
-	for _, count := range tokens {
-		if count == longest {
-			holders++
+	return option{
+		choice:    choice{engine: engine, keys: newKeys},
+		worth:     float64(result.GetWeightedTokens()) + openTokens,
+		newTokens: max(1, float64(promptTokens)-float64(matched)-openTokens),
+	}
+}
+
+func (r *rule) best(options []option) option {
+	fewest, mostWorth := math.MaxInt, 0.0
+	for _, each := range options {
+		fewest = min(fewest, r.load[each.engine])
+		mostWorth = max(mostWorth, each.worth)
+	}
+	withMostWorth := 0
+	for _, each := range options {
+		if each.worth == mostWorth {
+			withMostWorth++
 		}
 	}
 
-	var allowed []string
-	for engine, count := range tokens {
+	rand.Shuffle(len(options), func(i, j int) { options[i], options[j] = options[j], options[i] })
+	var best option
+	bestValue := math.Inf(-1)
+	for _, each := range options {
 		margin := 1.0
-		if count == longest && holders == 1 {
+		if each.worth == mostWorth && withMostWorth == 1 {
 			margin = 8
 		}
-		if float64(r.openRequests[engine]) <= 1.25*float64(fewest)+margin {
-			allowed = append(allowed, engine)
+		excess := max(0, float64(r.load[each.engine])-1.25*float64(fewest))
+		work := r.recentTokens[each.engine] + each.newTokens*excess
+
+		if value := each.worth - work/3; excess <= margin && value > bestValue {
+			best, bestValue = each, value
 		}
 	}
-	return allowed
+	return best
 }
 
 // finish must be called once for each choice, when its response has ended or failed.
@@ -103,8 +119,11 @@ func (r *rule) finish(done choice) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 
-	r.openRequests[done.engine]--
+	r.load[done.engine]--
 	for _, key := range done.keys {
-		delete(r.sentTo, key)
+		open := engineKey{done.engine, key}
+		if r.openKeys[open]--; r.openKeys[open] == 0 {
+			delete(r.openKeys, open)
+		}
 	}
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/json"
 	"os"
+	"slices"
 	"strconv"
 	"testing"
 
@@ -17,10 +18,11 @@ func TestRuleMatchesGoldenFile(t *testing.T) {
 	}
 	var cases []struct {
 		Name         string
-		PromptTokens uint32   `json:"prompt_tokens"`
-		Weighted     []uint32 `json:"weighted_tokens"`
-		Matched      []uint32 `json:"matched_tokens"`
-		OpenRequests []int    `json:"open_requests"`
+		PromptTokens uint32    `json:"prompt_tokens"`
+		Weighted     []uint32  `json:"weighted_tokens"`
+		Matched      []uint32  `json:"matched_tokens"`
+		OpenRequests []int     `json:"open_requests"`
+		RecentTokens []float64 `json:"recent_tokens"`
 		Chosen       int
 	}
 	if err := json.Unmarshal(golden, &cases); err != nil {
@@ -28,17 +30,14 @@ func TestRuleMatchesGoldenFile(t *testing.T) {
 	}
 
 	for _, test := range cases {
-		r, tokens := newRule(), map[string]uint32{}
-		if test.Matched == nil {
-			test.Matched = test.Weighted
-		}
+		r, results := newRule(), map[string]*kvatlas.EndpointScore{}
 		for i, weighted := range test.Weighted {
-			result := &kvatlas.EndpointScore{WeightedTokens: &weighted, MatchedTokens: test.Matched[i]}
-			tokens[strconv.Itoa(i)] = worth(result, test.PromptTokens)
-			r.openRequests[strconv.Itoa(i)] = test.OpenRequests[i]
+			engine := strconv.Itoa(i)
+			results[engine] = &kvatlas.EndpointScore{WeightedTokens: &weighted, MatchedTokens: test.Matched[i]}
+			r.load[engine], r.recentTokens[engine] = test.OpenRequests[i], test.RecentTokens[i]
 		}
 
-		if got := r.choose(tokens, test.PromptTokens, nil).engine; got != strconv.Itoa(test.Chosen) {
+		if got := r.choose(results, test.PromptTokens, nil).engine; got != strconv.Itoa(test.Chosen) {
 			t.Errorf("%s: got engine %s, want %d", test.Name, got, test.Chosen)
 		}
 	}
@@ -46,20 +45,24 @@ func TestRuleMatchesGoldenFile(t *testing.T) {
 
 func TestRuleKeepsBurstOnOneDocumentTogetherAndThenForgetsIt(t *testing.T) {
 	r := newRule()
+	var document []uint64
+	for key := range uint64(100) {
+		document = append(document, 100+key)
+	}
 
 	var choices []choice
 	for question := range uint64(8) {
-		keys := &kvatlas.RouteKeys{BlockSize: 16, Keys: []uint64{101, 102, 103, question}}
-		choices = append(choices, r.choose(map[string]uint32{"a": 0, "b": 0, "c": 0}, 70, keys))
+		keys := &kvatlas.RouteKeys{BlockSize: 16, Keys: append(slices.Clone(document), question)}
+		choices = append(choices, r.choose(map[string]*kvatlas.EndpointScore{"a": nil, "b": nil, "c": nil}, 1630, keys))
 	}
-	if open := r.openRequests[choices[0].engine]; open != 8 {
+	if open := r.load[choices[0].engine]; open != 8 {
 		t.Errorf("got %d requests at the first one's engine, want 8", open)
 	}
 
 	for _, done := range choices {
 		r.finish(done)
 	}
-	if open := r.openRequests[choices[0].engine]; open != 0 || len(r.sentTo) != 0 {
-		t.Errorf("got %d open requests and %d keys, want none", open, len(r.sentTo))
+	if open := r.load[choices[0].engine]; open != 0 || len(r.openKeys) != 0 {
+		t.Errorf("got %d open requests and %d keys, want none", open, len(r.openKeys))
 	}
 }
