@@ -41,7 +41,7 @@ pub use self::operators::{OperatorOnlyCalls, check_operator};
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
 pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use crate::http::error_code;
 use crate::listener::ConnectionPeerIdentity;
 use crate::metrics::{Counters, Registry};
@@ -345,6 +345,7 @@ fn unreadable(file: &Path, error: &ClientFileError) -> Diagnosis {
 
     Diagnosis {
         level: Level::Error,
+        part: Part::Setup,
         subject: format!("access.clients {}{line}", file.display()),
         seen: with_causes(error),
         expected: "a list of clients that can be read".to_owned(),

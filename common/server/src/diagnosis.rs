@@ -1,7 +1,10 @@
 //! The findings of this process, in one registry for its log, its metrics and `kvatlas doctor`.
 //!
-//! Each part of the process reports through its own [`Diagnoses`]. A finding is logged once when it
+//! Each component of the process reports through its own [`Diagnoses`]. A finding is logged once when it
 //! appears and once when it is resolved.
+
+mod order;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -11,6 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub use self::order::{Part, put_causes_first};
+pub use self::summary::{NAMES_MAX, some_names, summarize};
 use crate::metrics::{Registry, SignedGauge};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +31,8 @@ pub enum Level {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
     pub level: Level,
+    #[serde(default)]
+    pub part: Part,
     /// Identifies the finding. Must not change while the problem lasts.
     pub subject: String,
     pub seen: String,
@@ -42,6 +49,7 @@ impl Diagnosis {
             seen,
             expected,
             advice,
+            ..
         } = self;
         match level {
             Level::Warning => tracing::warn!(expected, advice, "{subject}: {seen}"),
@@ -50,10 +58,10 @@ impl Diagnosis {
     }
 }
 
-/// Diagnoses by the part of the process that found them.
-type ByPart = BTreeMap<u64, Vec<Diagnosis>>;
+/// Diagnoses by the component that found them.
+type ByComponent = BTreeMap<u64, Vec<Diagnosis>>;
 
-static FINDINGS: Mutex<ByPart> = Mutex::new(BTreeMap::new());
+static FINDINGS: Mutex<ByComponent> = Mutex::new(BTreeMap::new());
 
 static COUNT: LazyLock<SignedGauge> = LazyLock::new(SignedGauge::default);
 
@@ -69,10 +77,10 @@ pub(crate) fn register(registry: &mut Registry) {
     );
 }
 
-/// Tells the gauge how many findings an examination has had in all, with those of this registry.
+/// Tells the gauge how many findings an examination's summary has, with those of this registry.
 pub fn count_in_all(findings: usize) {
-    let by_part = FINDINGS.lock();
-    let registered = by_subject(&by_part).len();
+    let by_component = FINDINGS.lock();
+    let registered = summarize(&by_subject(&by_component)).len();
     UNREGISTERED.store(findings.saturating_sub(registered), Ordering::Relaxed);
     set_gauge(registered);
 }
@@ -82,14 +90,14 @@ fn set_gauge(registered: usize) {
     COUNT.set(i64::try_from(findings).unwrap_or(i64::MAX));
 }
 
-/// The current findings of all parts.
+/// The current findings of all components.
 #[must_use]
 pub fn current() -> Vec<Diagnosis> {
     by_subject(&FINDINGS.lock())
 }
 
 /// Keeps one finding per subject: several ports may report the same broken file.
-fn by_subject(found: &ByPart) -> Vec<Diagnosis> {
+fn by_subject(found: &ByComponent) -> Vec<Diagnosis> {
     let mut listed = BTreeSet::new();
     found
         .values()
@@ -99,25 +107,25 @@ fn by_subject(found: &ByPart) -> Vec<Diagnosis> {
         .collect()
 }
 
-/// The findings of one part of this process. Dropping it withdraws them.
+/// The findings of one component of this process. Dropping it withdraws them.
 #[derive(Debug)]
 pub struct Diagnoses {
-    part: u64,
+    component: u64,
     has_findings: AtomicBool,
 }
 
 impl Default for Diagnoses {
     fn default() -> Self {
-        static PARTS: AtomicU64 = AtomicU64::new(0);
+        static COMPONENTS: AtomicU64 = AtomicU64::new(0);
         Self {
-            part: PARTS.fetch_add(1, Ordering::Relaxed),
+            component: COMPONENTS.fetch_add(1, Ordering::Relaxed),
             has_findings: AtomicBool::new(false),
         }
     }
 }
 
 impl Diagnoses {
-    /// Replaces this part's findings.
+    /// Replaces this component's findings.
     pub fn set(&self, found: Vec<Diagnosis>) {
         let (new, mended) = self.replace(found);
 
@@ -130,7 +138,7 @@ impl Diagnoses {
         }
     }
 
-    /// Withdraws this part's findings. Takes no lock if there are none.
+    /// Withdraws this component's findings. Takes no lock if there are none.
     pub fn clear(&self) {
         if self.has_findings.load(Ordering::Relaxed) {
             self.set(Vec::new());
@@ -138,21 +146,21 @@ impl Diagnoses {
     }
 
     /// Returns the findings that are new to the process or changed their level, and the subjects
-    /// that no part reports any more.
+    /// that no component reports any more.
     fn replace(&self, found: Vec<Diagnosis>) -> (Vec<Diagnosis>, Vec<String>) {
         self.has_findings
             .store(!found.is_empty(), Ordering::Relaxed);
 
-        let mut by_part = FINDINGS.lock();
-        let before = by_subject(&by_part);
+        let mut by_component = FINDINGS.lock();
+        let before = by_subject(&by_component);
         if found.is_empty() {
-            by_part.remove(&self.part);
+            by_component.remove(&self.component);
         } else {
-            by_part.insert(self.part, found);
+            by_component.insert(self.component, found);
         }
-        let after = by_subject(&by_part);
-        set_gauge(after.len());
-        drop(by_part);
+        let after = by_subject(&by_component);
+        set_gauge(summarize(&after).len());
+        drop(by_component);
 
         let mended = before
             .iter()
@@ -207,6 +215,7 @@ mod tests {
     fn wrong(subject: &str, level: Level) -> Diagnosis {
         Diagnosis {
             level,
+            part: Part::Processes,
             subject: subject.to_owned(),
             seen: "smoke".to_owned(),
             expected: "none".to_owned(),

@@ -22,7 +22,7 @@ pub use self::advice::TlsSettingNames;
 use self::checks::{CertificateCheckResults, CertificateUsage};
 pub use self::client::{ClientTlsPaths, TlsClient, read_system_authorities, system_authorities};
 pub use self::provider::crypto_provider;
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use crate::metrics::{Counters, Registry};
 use crate::reload::ReloadTimer;
 
@@ -249,6 +249,7 @@ impl WatchedFiles {
         let certificate = self.files.certificate.display();
         Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: format!("new files of certificate {certificate}"),
             seen: with_causes(error),
             expected: "a certificate and its key in PEM form".to_owned(),

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use futures::future::BoxFuture;
 use indexer_store::fsync::slow_disk;
 use tokio::time::{Instant, sleep};
@@ -48,6 +48,7 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
 
     let finding = |(id, address)| Diagnosis {
         level: Level::Warning,
+        part: Part::Store,
         subject: format!("store node {id} at {address}"),
         seen: "store.peers names it, but it has not joined the store".to_owned(),
         expected: "each node of store.peers as a member".to_owned(),
@@ -170,6 +171,7 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
         };
         found.push(Diagnosis {
             level: Level::Warning,
+            part: Part::Store,
             subject: subject(member),
             seen: reason,
             expected: "all nodes of the store: with fewer, it may stop at the next loss".to_owned(),
@@ -266,6 +268,7 @@ fn lost_majority(
 
     Diagnosis {
         level: Level::Error,
+        part: Part::Store,
         subject: format!("store {}", addresses.join(", ")),
         seen,
         expected: "more than half of the nodes".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, with_causes};
+use common_server::diagnosis::{Diagnosis, Level, Part, with_causes};
 use common_server::tls::TlsClient;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
@@ -98,6 +98,7 @@ async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Store,
         subject: format!("store address {}", client.address),
         seen: format!("it leads to no node of the store: {reason}"),
         expected: "a node at each address, because a starting process knows only these".to_owned(),

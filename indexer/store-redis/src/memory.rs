@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_store::WARNING_PERCENT;
 use redis::Script;
 use tokio::time::Instant;
@@ -69,6 +69,7 @@ impl MemoryWarningReporter {
         };
         Some(Diagnosis {
             level,
+            part: Part::Store,
             subject: "memory of Redis".to_owned(),
             seen: format!(
                 "the Redis with the prefix {prefix} {condition}: it has used {} MiB, and maxmemory is {} MiB",
@@ -90,6 +91,7 @@ fn eviction_finding(policy: &str, prefix: &str) -> Diagnosis {
 
     Diagnosis {
         level: Level::Warning,
+        part: Part::Setup,
         subject: "eviction policy of Redis".to_owned(),
         seen: format!(
             "the Redis with the prefix {prefix} has maxmemory-policy {policy}, so it evicts keys when it is full; {risk}"

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
 use tokio::time::Instant;
 
@@ -112,6 +112,7 @@ impl ConfigurationOffer {
 
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Setup,
             subject: STORE_FORMAT.to_owned(),
             seen: format!(
                 "{missing}: the store stays at rules version {}, because {cause}",
@@ -130,6 +131,7 @@ impl ConfigurationOffer {
         let blocks = blocks_in_force.filter(|blocks| *blocks > self.blocks)?;
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Setup,
             subject: "store.blocks".to_owned(),
             seen: format!(
                 "{} in this process, but the store applies {blocks}, the highest of its processes",
@@ -206,6 +208,7 @@ pub fn report_divergence(store: &str, revision: Revision) {
     let diagnoses = Diagnoses::default();
     diagnoses.set(vec![Diagnosis {
         level: Level::Warning,
+        part: Part::Index,
         subject: format!("the copy of {store}"),
         seen: format!(
             "its hash differed at revision {}, so it is loaded again: the store went back, or a copy was computed otherwise",

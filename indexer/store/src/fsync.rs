@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use common_server::metrics::{Histogram, Registry, exponential_histogram};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -133,6 +133,7 @@ impl Drop for FsyncTimer<'_> {
 pub fn slow_disk(owner: &str, typical: Duration) -> Option<Diagnosis> {
     (typical >= SLOW_FSYNC).then(|| Diagnosis {
         level: Level::Warning,
+        part: Part::Store,
         subject: format!("disk of {owner}"),
         seen: format!(
             "the disk is slow: a write with its fsync takes {} ms",

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use ipnet::IpNet;
 
 use self::remembered::RememberedEngines;
@@ -115,6 +115,7 @@ impl AnnouncedEngines {
         let count = unknown_hosts.len();
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Engines,
             subject: "announced endpoints".to_owned(),
             seen: format!(
                 "{count} engines are connected and silent, one from {first}; they get no requests"

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{CacheSize, tokens_in_blocks};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Command, LearningPhase, Medium, OverfullMedium, Publisher, Sweep};
 use scorer_replica::{KnownPublisher, ReplicaContent, Replicas};
@@ -147,6 +147,7 @@ impl StaleEntrySweeper {
 
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Events,
             subject: "more blocks than fit".to_owned(),
             seen: format!(
                 "the index listed more blocks of {address} than the {} that fit, although no KV events \
@@ -165,6 +166,7 @@ impl StaleEntrySweeper {
 fn cannot_sweep(overfull: &OverfullCache, failure: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Events,
         subject: "evicted blocks".to_owned(),
         seen: format!(
             "the index lists more blocks of {} than the {} that fit, and this scorer cannot have them \

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, put_causes_first, summarize};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
     AnswerScope, ClusterDiagnosticSnapshot, EngineCoverage, FindingsAnswer, FleetLearningProgress,
@@ -54,10 +54,13 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         answer.findings.extend(found);
     }
 
+    put_causes_first(&mut answer.findings);
     if args.ask.json {
         println!("{}", serde_json::to_string(&answer.findings)?);
+    } else if args.all {
+        print!("{}", as_text(&answer, &answer.findings));
     } else {
-        print!("{}", as_text(&answer));
+        print!("{}", as_text(&answer, &summarize(&answer.findings)));
     }
     if let Some(note) = note(&args, &answer) {
         eprintln!("kvatlas: {}", escaped(&note));
@@ -173,8 +176,12 @@ fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
     note.or_else(|| lacks_ingestor.then(|| advice.to_owned()))
 }
 
-fn as_text(answer: &FindingsAnswer) -> String {
-    let mut text: String = answer.findings.iter().map(format_finding).collect();
+/// `shown` are the answer's findings, or their summary.
+fn as_text(answer: &FindingsAnswer, shown: &[Diagnosis]) -> String {
+    let mut text: String = shown.iter().map(format_finding).collect();
+    if answer.findings.len() > shown.len() {
+        text += "Findings with the same fix are merged. `kvatlas doctor --all` lists each.\n";
+    }
     text.extend(answer.learning.as_ref().map(format_learning));
     if let Some(hint) = &answer.hint {
         text += &format!("hint: {}\n", escaped(hint));
@@ -212,7 +219,7 @@ fn as_text(answer: &FindingsAnswer) -> String {
         let models = counted(index.models.len(), "model");
         text += &format!("{endpoints} in the index, {models}, ");
     }
-    text + &counted(answer.findings.len(), "finding") + "\n"
+    text + &counted(shown.len(), "finding") + "\n"
 }
 
 fn counted(count: usize, noun: &str) -> String {
@@ -292,7 +299,7 @@ mod tests {
         let learning = json!({"summary": "learning", "publishers": publishers});
         let answer = json!({"findings": [], "processes": [], "learning": learning});
 
-        let text = as_text(&serde_json::from_value(answer).unwrap());
+        let text = as_text(&serde_json::from_value(answer).unwrap(), &[]);
         assert_eq!(text.lines().count(), 6, "{text}");
         assert!(text.contains("and 997 more") && text.ends_with("\n0 findings\n"));
     }
@@ -307,7 +314,7 @@ mod tests {
         let index = IndexSummary::of(&(endpoints, StatsResponse::default()));
         let answer = json!({"findings": [], "processes": [], "index": index});
 
-        let text = as_text(&serde_json::from_value(answer).unwrap());
+        let text = as_text(&serde_json::from_value(answer).unwrap(), &[]);
         assert!(text.starts_with("2 endpoints suspect (upper_bound): SGLang"));
         assert_eq!(text.lines().count(), 2, "{text}");
     }
@@ -315,7 +322,7 @@ mod tests {
     #[test]
     fn doctor_accepts_a_response_without_learning_status() {
         let answer = serde_json::from_value(json!({"findings": [], "processes": []}));
-        assert_eq!(as_text(&answer.unwrap()), "0 findings\n");
+        assert_eq!(as_text(&answer.unwrap(), &[]), "0 findings\n");
         assert_eq!(counted(1, "finding"), "1 finding");
     }
 }

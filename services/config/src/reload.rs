@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use common_server::config::{MAX_FILE_BYTES, Sources, entries, from_home, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 use futures::future::BoxFuture;
 use router_discovery::PoolView;
@@ -272,6 +272,7 @@ impl Reloader {
         self.refusal_finding = Diagnoses::default();
         self.refusal_finding.set(vec![Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: format!("configuration {}", self.file.path.display()),
             seen: reason.clone(),
             expected: "a complete file without mistakes".to_owned(),
@@ -288,6 +289,7 @@ impl Reloader {
         let path = self.file.path.display();
         let finding = |setting: &str, reason: &str, remedy: &str| Diagnosis {
             level: Level::Warning,
+            part: Part::Setup,
             subject: format!("setting {setting}"),
             seen: format!("it has changed in {path}, but {reason}"),
             expected: "the same value in the file and in the process".to_owned(),

@@ -311,7 +311,9 @@ paths:
                 type: object
                 properties:
                   findings: &diagnoses {type: array, items: {type: object,
-                    properties: {level: &level {enum: [warning, error]}, subject: *text, seen: *text, expected: *text, advice: *text}}}
+                    properties: {level: &level {enum: [warning, error]},
+                      part: {enum: [setup, store, processes, engines, models, peers, index, events, calls, readiness, unknown]},
+                      subject: *text, seen: *text, expected: *text, advice: *text}}}
                   processes: &processes
                     type: array
                     description: Every process that reports to the scorer, and those that stopped recently

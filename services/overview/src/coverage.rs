@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, some_names};
 use indexer_ingest::IngestReport;
 use proto_api::v1::EndpointInfo;
 use router_admin::PoolListing;
@@ -22,7 +22,7 @@ use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::gauge::MissingEnginesGauge;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
-use crate::names::{address_of, some_names};
+use crate::names::address_of;
 use crate::onsets::ProblemStartTimes;
 
 /// An engine gets this long to open its ports, and to be found and asked by an ingestor.

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use common_server::admin::UnmetReadinessCondition;
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, put_causes_first};
 use indexer_ingest::IngestReport;
 use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
@@ -120,6 +120,7 @@ impl ClusterDiagnosticSnapshot {
     }
 }
 
+/// One finding for each subject, with the causes first.
 pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
@@ -142,6 +143,16 @@ pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let down: BTreeSet<_> = errors.map(|finding| finding.subject.clone()).collect();
     let missing = evidence.coverage.findings();
     found.extend(missing.filter(|finding| !down.contains(&finding.subject)));
+
+    // Every process waits for the store, or for a scorer that does.
+    let explains_waiting = |finding: &Diagnosis| {
+        finding.level == Level::Error && matches!(finding.part, Part::Store | Part::Index)
+    };
+    if found.iter().any(explains_waiting) {
+        found.retain(|finding| finding.part != Part::Readiness);
+    }
+
+    put_causes_first(&mut found);
     found
 }
 
@@ -236,10 +247,13 @@ fn has_only_peers(pool: &PoolListing) -> bool {
 pub fn not_ready(waiting: UnmetReadinessCondition) -> Diagnosis {
     Diagnosis {
         level: Level::Error,
+        part: Part::Readiness,
         subject: waiting.name,
         seen: format!("not ready: {}", waiting.reason),
         expected: "every part of the process ready".to_owned(),
-        advice: "see the other findings, and the process's log".to_owned(),
+        advice:
+            "see the process's log, and docs/guides/operate/troubleshooting.md#a-pod-is-not-ready"
+                .to_owned(),
     }
 }
 

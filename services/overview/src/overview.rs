@@ -333,7 +333,7 @@ impl Overview {
                 {
                     gauge.set(&evidence.coverage);
                 }
-                diagnosis::count_in_all(examine(&evidence).len());
+                diagnosis::count_in_all(diagnosis::summarize(&examine(&evidence)).len());
             }
         }
     }

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::clients::{Client, Clients};
 use super::jwt::JwtClaims;
 use super::{Denied, digest};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use crate::long_waits::LongWaitLimiter;
 
 /// Finds the service account that a token belongs to, as `NAMESPACE/NAME`; `None` if there is none.
@@ -200,6 +200,7 @@ impl TokenReviewCache {
     fn report(&self, seen: String) {
         self.failure.set(vec![Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: "service accounts of access.clients".to_owned(),
             seen,
             expected: "Kubernetes reviews their tokens".to_owned(),

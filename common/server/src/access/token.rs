@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use crate::config::{entries, read_text};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use crate::reload::RELOAD_INTERVAL;
 
 /// The longest file of keys. It is enough for a million keys.
@@ -136,6 +136,7 @@ impl TokenFile {
     fn diagnosis(&self, error: &io::Error) -> Diagnosis {
         Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: format!("{} {}", self.setting, self.path.display()),
             seen: error.to_string(),
             expected: "a file with a key on its first line".to_owned(),

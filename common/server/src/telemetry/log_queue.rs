@@ -16,7 +16,7 @@ use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::audit::AUDIT;
-use crate::diagnosis::{Diagnoses, Diagnosis, Level};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use crate::metrics::{Counter, Registry};
 
 /// The name of the events that mark a gap.
@@ -168,6 +168,7 @@ impl LogQueue {
 
         Diagnosis {
             level: Level::Warning,
+            part: Part::Setup,
             subject: "log".to_owned(),
             seen: format!(
                 "{cause}; {dropped} lines were dropped since the start, {audit} of them audit lines"

@@ -98,6 +98,7 @@ impl<E: trace::SpanExporter> trace::SpanExporter for FailureReportingExporter<E>
             Ok(()) => self.findings.clear(),
             Err(error) => self.findings.set(vec![Diagnosis {
                 level: diagnosis::Level::Warning,
+                part: diagnosis::Part::Setup,
                 subject: "traces".to_owned(),
                 seen: format!("spans are dropped, because their export failed: {error}"),
                 expected: "a collector that accepts OTLP over gRPC".to_owned(),

@@ -13,7 +13,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
 use x509_parser::time::ASN1Time;
 
-use crate::diagnosis::{Diagnosis, Level};
+use crate::diagnosis::{Diagnosis, Level, Part};
 use crate::metrics::{Family, Registry, SignedGauge};
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
@@ -143,6 +143,7 @@ impl CertificateCheckResults {
             .filter(|(_, start)| now < start.timestamp());
         let early = early.map(|(file, start)| Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: format!("certificate {file}"),
             seen: format!("it is not valid yet, so new connections fail until {start}"),
             expected: "a start in the past".to_owned(),
@@ -166,6 +167,7 @@ impl Expiry {
 
         Some(Diagnosis {
             level,
+            part: Part::Setup,
             subject: self.subject.clone(),
             seen,
             expected: "two weeks left, or more".to_owned(),
@@ -190,6 +192,7 @@ fn missing_usage(
 
     (!is_allowed).then(|| Diagnosis {
         level: Level::Error,
+        part: Part::Setup,
         subject: format!("{side} certificate {}", file.display()),
         seen: format!(
             "the extended key usage of {:?} lacks {side}Auth, so new connections that verify it fail", certificate.subject().to_string()
@@ -205,6 +208,7 @@ fn missing_usage(
 fn unknown_issuer(file: &Path, authority: &Path) -> Diagnosis {
     Diagnosis {
         level: Level::Error,
+        part: Part::Setup,
         subject: format!("issuer of certificate {}", file.display()),
         seen: format!("it is not in {}, so new connections that verify by that file fail", authority.display()),
         expected: "a chain that leads to an authority in that file".to_owned(),

@@ -16,7 +16,7 @@ use tower::BoxError;
 
 use super::checks::{CertificateCheckResults, CertificateUsage};
 use super::{TlsError, certificates, private_key, read};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
 
 /// How long a new connection waits for the files, if it could use their last contents.
@@ -203,6 +203,7 @@ impl ClientTlsConfigCache {
 
         self.unusable.set(vec![Diagnosis {
             level: Level::Error,
+            part: Part::Setup,
             subject: "TLS files for outgoing connections".to_owned(),
             seen: with_causes(&error),
             expected: "certificates and a key in PEM form".to_owned(),

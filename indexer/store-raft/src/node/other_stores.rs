@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use futures::future::join_all;
 use indexer_store::host_and_port;
 use parking_lot::Mutex;
@@ -195,6 +195,7 @@ fn finding(own: ClusterId, older: &StoreNode) -> Diagnosis {
 
     Diagnosis {
         level: Level::Error,
+        part: Part::Store,
         subject: format!("store {own}"),
         seen: format!(
             "this node's store {own} has met the older store {theirs} at {address}, and serves \

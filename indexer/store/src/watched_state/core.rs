@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_state::{Counters, State};
 use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
@@ -119,6 +119,7 @@ impl DeltaFeedState {
             *until_ms = now_ms + GAVE_WAY_MS;
             finding.set(vec![Diagnosis {
                 level: Level::Warning,
+                part: Part::Store,
                 subject: "key spaces of the store".to_owned(),
                 seen: "an engine caches blocks of about 1,000 adapters at once; those of further adapters are left out".to_owned(),
                 expected: "room for all adapters that an engine caches".to_owned(),

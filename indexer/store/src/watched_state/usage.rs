@@ -1,6 +1,6 @@
 //! Tracks how full the index is, and warns operators when it nears or reaches its limit on blocks.
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_state::{Counters, State};
 
 use crate::agreement::INCIDENT_SHOWN;
@@ -110,6 +110,7 @@ impl BlockLimitMonitor {
         if self.reported.is_full {
             found.push(Diagnosis {
                 level: Level::Error,
+                part: Part::Store,
                 subject: STORE_FULL.to_owned(),
                 seen: format!("the limit of {limit}, or that of one publisher, is reached; blocks are left out"),
                 expected: expected(),
@@ -127,6 +128,7 @@ impl BlockLimitMonitor {
             };
             found.push(Diagnosis {
                 level: Level::Warning,
+                part: Part::Store,
                 subject: "memory of the store".to_owned(),
                 seen: format!(
                     "memory is short: the index has reached {blocks} blocks, and {} MiB fit {}. {risk}",
@@ -141,6 +143,7 @@ impl BlockLimitMonitor {
         if self.reported.is_near_limit && found.is_empty() {
             found.push(Diagnosis {
                 level: Level::Warning,
+                part: Part::Store,
                 subject: "block limit of the store".to_owned(),
                 seen: format!("the index has reached {blocks} of at most {limit} blocks"),
                 expected: expected(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use common_live::{LiveViewHub, ScorerChannel};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use common_server::tls::TlsSettingNames;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::routes_client::RoutesClient;
@@ -138,6 +138,7 @@ impl GrpcScorer {
         let advice = TLS_SETTINGS.advice(&seen, self.scorer.is_encrypted)?;
         Some(Diagnosis {
             level: Level::Error,
+            part: Part::Calls,
             subject: format!("scorer {}", self.scorer.address),
             seen,
             expected: "a connection".to_owned(),

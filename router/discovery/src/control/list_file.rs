@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common_server::config::{MAX_FILE_BYTES, entries, host_port, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 
 use crate::{Discovery, PoolControl, UnresolvedEndpoint};
 
@@ -106,6 +106,7 @@ fn diagnose(problems: &[String]) -> Option<Diagnosis> {
     }
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Setup,
         subject: "epp.manifests".to_owned(),
         seen: problems.join("; "),
         expected: "an endpoint on each line".to_owned(),

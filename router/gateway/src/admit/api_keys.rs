@@ -13,7 +13,7 @@ use arc_swap::ArcSwapOption;
 use common_engine::EngineApiKey;
 use common_server::access::{bearer_token, digest};
 use common_server::config::{entries, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use common_server::metrics::Counter;
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
@@ -371,6 +371,7 @@ fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosis {
     Diagnosis {
         level,
+        part: Part::Setup,
         subject: format!("gateway.keys {}", path.display()),
         seen,
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \

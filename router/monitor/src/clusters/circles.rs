@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use hashbrown::HashMap;
 use http::{HeaderMap, HeaderName, StatusCode};
 use parking_lot::Mutex;
@@ -119,6 +119,7 @@ impl Engines {
 
         Some(Diagnosis {
             level: Level::Error,
+            part: Part::Peers,
             subject: "gateways in a circle".to_owned(),
             seen,
             expected: "endpoints that lead to engines".to_owned(),

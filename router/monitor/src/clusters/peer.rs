@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use common_engine::{EngineApiKey, EngineCallError, EngineResponse, ModelList};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use router_discovery::{LOAD_PATH, PeerSettings};
@@ -117,6 +117,7 @@ impl Peer {
         if let Some(failure) = failure {
             findings.push(Diagnosis {
                 level: Level::Warning,
+                part: Part::Peers,
                 subject: format!("load of peer {name}"),
                 seen: failure.seen,
                 expected: format!("its load at {}{LOAD_PATH}", self.settings.url),
@@ -128,6 +129,7 @@ impl Peer {
         {
             findings.push(Diagnosis {
                 level: Level::Error,
+                part: Part::Peers,
                 subject: format!("region of peer {name}"),
                 seen: format!(
                     "it reports {reported:.63}, so it gets no region-restricted requests"

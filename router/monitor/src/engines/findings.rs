@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use common_engine::{RankHeaderApiGroup, TransferRole};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use tokio::time::sleep;
 
 use super::revision_findings::unmatched_decode_engines;
@@ -111,6 +111,7 @@ fn unlisted_target(snapshot: &PoolSnapshot) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "model rewrites".to_owned(),
         seen: format!("no engine lists the target {}", target.name),
         expected: "an engine for each target with a weight above 0".to_owned(),
@@ -137,6 +138,7 @@ fn wrong_role(engine: &Engine) -> Option<Diagnosis> {
     };
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Engines,
         subject: format!("{started_as} engines listed as {listed_as} engines"),
         seen: format!(
             "{name} says that it is a {started_as} engine, but the pool has it as a {listed_as} engine"
@@ -165,6 +167,7 @@ fn other_bootstrap_port(engine: &Engine) -> Option<Diagnosis> {
     let name = &engine.endpoint.name;
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "bootstrap ports".to_owned(),
         seen: format!("{name} listens at {reported}, but decode engines are sent to {configured}"),
         expected: "the port of the engine's --disaggregation-bootstrap-port".to_owned(),
@@ -188,6 +191,7 @@ fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
     };
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: format!("data-parallel ranks of {kind}"),
         seen: format!(
             "{name} ({kind} {version}) ignores x-data-parallel-rank on {routes}, so a conversation is \
@@ -204,6 +208,7 @@ fn several_engines(engine: &Engine) -> Option<Diagnosis> {
     let name = &engine.endpoint.name;
     engine.is_several_engines().then(|| Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "endpoints with several engines".to_owned(),
         seen: format!(
             "the metrics of {name} come from several engines in turn, so neither its load nor its cache \

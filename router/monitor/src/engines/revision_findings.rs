@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common_engine::{WeightsMatch, WeightsRevision};
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use hashbrown::HashMap;
 
 use crate::{Engine, PoolSnapshot};
@@ -74,6 +74,7 @@ fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: subject.to_owned(),
         seen: format!(
             "the closest prefill engine for {} is {}",

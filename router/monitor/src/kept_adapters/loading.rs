@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{Action, Bytes};
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
@@ -206,6 +206,7 @@ pub(crate) fn missing_adapter(engine: &Engine) -> Option<Diagnosis> {
     let failure = engine.process.lock().adapter_failure.clone()?;
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "LoRA adapters".to_owned(),
         seen: format!("{} lacks the adapter {failure}", engine.endpoint.name),
         expected: "the adapter at every engine of its base model".to_owned(),

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::{EngineKind, KvConnector};
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 
 use super::evidence::{BlamedPathPart, PartVerdict};
 use super::{PathFault, TransferKind};
@@ -79,6 +79,7 @@ fn of_verdict(
     };
     let finding = Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject,
         seen: format!("{transfers} {way} {}", symptom(verdict)),
         expected: "transfers that bring the prompt's KV cache".to_owned(),
@@ -117,6 +118,7 @@ fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosi
 
     Diagnosis {
         level: Level::Warning,
+        part: Part::Peers,
         subject: format!("models of peer {peer}"),
         seen: format!("requests for {model} {}", symptom(verdict)),
         expected: "responses for the models that it lists".to_owned(),
@@ -154,6 +156,7 @@ fn of_connector(engine: &Engine) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Engines,
         subject: "KV connectors of prefill engines".to_owned(),
         seen: format!("{name} gets no prompts, because {cause}"),
         expected: "a connector that takes NIXL's kv_transfer_params".to_owned(),
@@ -179,6 +182,7 @@ fn missing_connector(decode: &Engine, snapshot: &PoolSnapshot) -> Option<Diagnos
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "KV connectors of decode engines".to_owned(),
         seen: format!(
             "{} reports no NIXL connector, so it cannot read the KV cache of {} and computes prompts itself",

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use common_engine::EngineLocation;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -73,6 +73,7 @@ impl Engine {
         let refusing = ports.iter().filter(|(_, is_refused)| **is_refused);
         let found = refusing.map(|(port, _)| Diagnosis {
             level: Level::Warning,
+            part: Part::Engines,
             subject: format!("endpoint {}, port {port}", self.endpoint.name),
             seen: "the engine's p2p port refuses connections: nothing is fetched from it"
                 .to_owned(),

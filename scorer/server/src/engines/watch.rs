@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::Descriptions;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use tokio::time::sleep;
 
 use super::registry::Engines;
@@ -88,6 +88,7 @@ async fn report_unused_settings(engines: &Engines) {
             let name = &settings.name;
             (settings.has_event_settings && *name != stored).then(|| Diagnosis {
                 level: Level::Warning,
+                part: Part::Models,
                 subject: format!("model {stored}"),
                 seen: format!("its KV events are indexed without the profile, gpu_only and reports_reuse of {name}"),
                 expected: "these settings under the name that the events have".to_owned(),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
 use scorer_replica::{KnownPublisher, PublisherWithParkedBlocks, ReplicaContent};
@@ -210,6 +210,7 @@ fn no_write_access(failure: &str) -> Diagnosis {
 fn warning(subject: &str, seen: String, advice: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Events,
         subject: format!("unlinked blocks: {subject}"),
         seen,
         expected:

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -98,6 +98,7 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
 fn unheard_finding(peer: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Peers,
         subject: format!("engines of peer {peer}"),
         seen: "none of the peer's engines is heard, so no answer names that cluster".to_owned(),
         expected: "engines whose KV events reach the peer's index".to_owned(),
@@ -109,6 +110,7 @@ fn unheard_finding(peer: &str) -> Diagnosis {
 fn lost_finding(peer: &str, location: &str, failure: SampleFailure) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Peers,
         subject: format!("keys of peer {peer}"),
         seen: format!("the peer is lost: {:.400}", failure.seen),
         expected: format!("a sample at {location}"),

@@ -159,6 +159,9 @@ pub struct ForgetArgs {
 pub struct DoctorArgs {
     #[command(flatten)]
     pub(crate) ask: ConnectionArgs,
+    /// List every engine and process. By default, findings with the same fix are merged.
+    #[arg(long)]
+    pub(crate) all: bool,
     /// The HTTP address of an ingestor. Needed once for each ingestor if the ingestors do not
     /// report to the scorers.
     #[arg(

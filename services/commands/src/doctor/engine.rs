@@ -10,7 +10,7 @@ use axum::http::{HeaderValue, StatusCode, Uri};
 use common_engine::{
     BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFailureKind,
 };
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use router_monitor::Cause;
@@ -201,6 +201,7 @@ fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKi
 
     Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: format!("engine {url}"),
         seen: format!("{error:#}"),
         expected: "the tokens of a prompt from its /tokenize".to_owned(),
@@ -218,6 +219,7 @@ fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosi
 
     Diagnosis {
         level: Level::Error,
+        part: Part::Models,
         subject: format!("model {model}, {name}"),
         seen: format!(
             "{} tokens, from position {first}: {}",

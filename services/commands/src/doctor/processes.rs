@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::IngestReport;
 use services_overview::{
     ClusterDiagnosticSnapshot, examine_pool_problems, not_ready, refuses_all_requests,
@@ -119,6 +119,7 @@ async fn fetch_ingest_report(ask: &ConnectionArgs, url: &str) -> Result<IngestRe
 fn silent_process(url: &str, error: &anyhow::Error) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: format!("process at {url}"),
         seen: format!("{error:#}"),
         expected: "its own findings".to_owned(),
@@ -129,6 +130,7 @@ fn silent_process(url: &str, error: &anyhow::Error) -> Diagnosis {
 fn silent_ingestor(url: &str, error: &anyhow::Error) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: format!("ingestor at {url}"),
         seen: format!("no report: {error:#}"),
         expected: "the findings of an ingestor, which is where engines connect".to_owned(),

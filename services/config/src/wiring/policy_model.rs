@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use futures::future::BoxFuture;
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
@@ -96,6 +96,7 @@ pub fn follow_policy_model(
                 Ok(()) => diagnoses.set(Vec::new()),
                 Err(error) => diagnoses.set(vec![Diagnosis {
                     level: Level::Error,
+                    part: Part::Setup,
                     subject: "the traffic policy's model".to_owned(),
                     seen: format!("{error:#}"),
                     expected: "a policy that fits the models of this process".to_owned(),

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use common_server::diagnosis::some_names;
 use router_admin::{EndpointListing, PoolListing};
 
 use super::processes::{ProcessState, Processes};
 use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};
 use super::status::{EndpointLoad, PickerPool};
-use crate::names::{FIXED_POOL, some_names};
+use crate::names::FIXED_POOL;
 use crate::onsets::ProblemStartTimes;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that

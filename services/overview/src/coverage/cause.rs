@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::{EngineOutage, EventSocketAvailability};
 
 use super::pooled::PooledEngine;
@@ -52,13 +52,15 @@ impl MissingEventsCause {
 
     pub(super) fn finding(&self, name: &str, address: SocketAddr) -> Diagnosis {
         let (seen, advice) = self.in_words(address);
-        let level = match self {
-            Self::Down(outage) => outage.level,
-            _ => Level::Warning,
+        let (level, part) = match self {
+            Self::Down(outage) => (outage.level, Part::Engines),
+            Self::NoModel => (Level::Warning, Part::Engines),
+            _ => (Level::Warning, Part::Events),
         };
 
         Diagnosis {
             level,
+            part,
             subject: format!("endpoint {name}"),
             seen: format!("no KV events reach the index: {seen}"),
             expected: format!("an ingestor that receives the KV events of {address}"),

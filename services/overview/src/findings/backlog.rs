@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 
 use crate::cluster::{Backlog, SaturatedModel, ThrashingModel};
-use crate::names::{FIXED_POOL, some_names};
+use crate::names::FIXED_POOL;
 
 /// A request that has waited this long at a picker is worth a finding.
 const LONG_WAIT_S: u64 = 5;
@@ -33,6 +33,7 @@ pub(super) fn diagnose(backlog: &Backlog) -> Vec<Diagnosis> {
 fn of_thrashing(thrashing: &ThrashingModel) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Calls,
         subject: match thrashing.model.as_str() {
             "" => "caches".to_owned(),
             model => format!("caches of {model}"),
@@ -90,6 +91,7 @@ fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
         } else {
             Level::Warning
         },
+        part: Part::Calls,
         subject: match model {
             "" => "requests".to_owned(),
             model => format!("requests for {model}"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::IngestReport;
 use router_admin::PoolListing;
 
@@ -95,6 +95,7 @@ pub(super) fn diagnose(
             };
             found.push(Diagnosis {
                 level,
+                part: Part::Events,
                 subject: format!(
                     "{} ({}, {} times)",
                     finding.subject, finding.kind, finding.count
@@ -112,6 +113,7 @@ pub(super) fn diagnose(
         if !context.may_be_idle(publisher) {
             found.push(Diagnosis {
                 level: Level::Warning,
+                part: Part::Events,
                 subject: publisher.to_owned(),
                 seen: "no connection delivers its KV events any more".to_owned(),
                 expected: "a connection for as long as the engine runs".to_owned(),

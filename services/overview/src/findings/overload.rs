@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use router_decision::{DecisionStats, FallbackReason};
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::QueryTotals;
@@ -46,6 +46,7 @@ impl OverloadCheck {
 
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Calls,
             subject: "scorer overload".to_owned(),
             seen: format!(
                 "the scorer is overloaded, and has refused {percent:.0} % of its queries in the \
@@ -64,6 +65,7 @@ impl OverloadCheck {
 
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Calls,
             subject: "Score throttling".to_owned(),
             seen: format!(
                 "{percent:.0} % of the requests in the last {WINDOW_S} s were routed without the \

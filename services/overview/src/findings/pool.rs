@@ -1,10 +1,9 @@
 //! Checks of pickers' pools.
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
 use crate::compat;
-use crate::names::some_names;
 
 /// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
 pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
@@ -37,6 +36,7 @@ fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "prefill engines".to_owned(),
         seen: format!(
             "chosen for prompts, but idle: {}. The decode engines compute these prompts themselves",
@@ -54,6 +54,7 @@ fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
 pub fn examine_pool_problems(problems: &[String]) -> Vec<Diagnosis> {
     let finding = |problem: &String| Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: "pool".to_owned(),
         seen: problem.clone(),
         expected: "a pool definition that can be read and is valid".to_owned(),
@@ -72,6 +73,7 @@ fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject: format!("{kind} {}", endpoint.qualified_name()),
         seen: format!("pickers disagree: {states}"),
         expected: "one state at all pickers of its pool".to_owned(),
@@ -109,6 +111,7 @@ pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> 
     };
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Engines,
         subject: "pool".to_owned(),
         seen: format!("{seen}, so requests get 503"),
         expected: "an engine that takes requests".to_owned(),
@@ -125,6 +128,7 @@ fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagno
     };
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Peers,
         subject: format!("peer {}", endpoint.qualified_name()),
         seen,
         expected: format!("a cluster that serves at {}", endpoint.url),
@@ -139,6 +143,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
     if let Some(cause) = &endpoint.cause {
         return Some(Diagnosis {
             level: cause.level,
+            part: Part::Engines,
             subject,
             seen: format!("{}: {}", endpoint.state, cause.seen),
             expected: format!("an engine that serves at {url}"),
@@ -152,6 +157,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
     if endpoint.state == "up" && endpoint.models.is_empty() {
         return Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Engines,
             subject,
             seen: format!("{url} has neither a list of models nor metrics"),
             expected: "an inference engine".to_owned(),
@@ -177,6 +183,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
     };
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Engines,
         subject,
         seen,
         expected: "metrics, without which only KVAtlas's own requests count as load".to_owned(),

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::ScorerLinkState;
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
-use crate::names::some_names;
 use crate::onsets::ProblemStartTimes;
 
 /// A scorer gets this long to start or to restart.
@@ -71,6 +70,7 @@ fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnos
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: "ingestors".to_owned(),
         seen: "no ingestor reports to the scorers".to_owned(),
         expected: "an ingestor, without which the index does not follow the engines".to_owned(),
@@ -105,6 +105,7 @@ fn has_vanished(process: &ClusterProcess) -> Diagnosis {
     let identity = process.identity();
     Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: format!("{} {}", identity.role, identity.name),
         seen: "it has vanished without shutting down: it crashed, was killed, or lost its \
                connection"
@@ -128,6 +129,7 @@ pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<D
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: "scorers".to_owned(),
         seen,
         expected: "a stream to each scorer, so that the dashboard and doctor know this process"
@@ -155,6 +157,7 @@ pub(crate) fn unreached_scorers(
 
     let finding = |(name, reason)| Diagnosis {
         level: Level::Warning,
+        part: Part::Processes,
         subject: format!("scorer {name}"),
         seen: format!("it cannot be reached: {reason}"),
         expected: "a scorer at each entry of epp.scorers".to_owned(),
@@ -191,6 +194,7 @@ mod tests {
     fn process(name: &str, phase: LifecyclePhase, seen: &[&str]) -> ClusterProcess {
         let finding = |seen: &&str| Diagnosis {
             level: Level::Error,
+            part: Part::Index,
             subject: "replica".to_owned(),
             seen: (*seen).to_owned(),
             expected: String::new(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use proto_api::Candidate;
 
 use crate::names::address_of;
@@ -69,6 +69,7 @@ impl PublisherDiagnosticEvidence<'_> {
 pub(super) fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
     Diagnosis {
         level: Level::Warning,
+        part: Part::Events,
         subject: subject.to_owned(),
         seen: seen.to_owned(),
         expected: expected.to_owned(),

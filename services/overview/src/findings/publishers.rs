@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
@@ -45,6 +45,7 @@ fn no_publisher(context: &PublisherDiagnosticEvidence<'_>) -> Option<Diagnosis> 
 
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Events,
         subject: "endpoints".to_owned(),
         seen: "no engine has sent KV events".to_owned(),
         expected: "at least one engine with KV events on".to_owned(),
@@ -80,6 +81,7 @@ fn without_events(
         } else if !context.explains_silence(address) && !context.missing.contains(address) {
             found.push(Diagnosis {
                 level: Level::Warning,
+                part: Part::Events,
                 subject: address.clone(),
                 seen: "it gets requests, and has never sent an event".to_owned(),
                 expected: "KV events, as from other engines".to_owned(),
@@ -98,6 +100,7 @@ fn without_events(
             .into_iter()
             .map(|(host, ports)| Diagnosis {
                 level: Level::Error,
+                part: Part::Events,
                 subject: host,
                 seen: format!(
                     "its events name no port, and requests go to {}",

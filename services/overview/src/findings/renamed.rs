@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common_server::diagnosis::Diagnosis;
+use common_server::diagnosis::{Diagnosis, some_names};
 use proto_api::v1::{EndpointInfo, TrustReason};
 
 use super::publisher_context::warning;
-use crate::names::some_names;
 
 /// Returns a finding for each earlier name. Removes the endpoints whose problems these findings explain.
 pub(super) fn extract(endpoints: &mut Vec<&EndpointInfo>) -> Vec<Diagnosis> {

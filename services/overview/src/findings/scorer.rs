@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 
 /// A replica that is older than this is reported, even if it counts as live.
@@ -37,6 +37,7 @@ pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     if stats.left_out > 0 {
         found.push(Diagnosis {
             level: Level::Error,
+            part: Part::Index,
             subject: "index".to_owned(),
             seen: format!(
                 "its memory is full ({} MiB); {} entries were left out",
@@ -73,6 +74,7 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
 
     Some(Diagnosis {
         level: Level::Error,
+        part: Part::Index,
         subject,
         seen: format!("not up to date for {} s: {problem}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
@@ -92,6 +94,7 @@ fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
 
     Diagnosis {
         level: Level::Error,
+        part: Part::Index,
         subject,
         seen,
         expected: "an index that is less than a few seconds old".to_owned(),
@@ -136,6 +139,7 @@ fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
         .filter(|(sizes, _)| sizes.len() > 1)
         .map(|(sizes, engines)| Diagnosis {
             level: Level::Warning,
+            part: Part::Models,
             subject: format!("model {}", model.name),
             seen: format!("block sizes {sizes:?}{engines}"),
             expected: "one --block-size for all engines of one kind and version".to_owned(),
@@ -157,6 +161,7 @@ fn two_names(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
     let other = other_name(model, models)?;
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Models,
         subject: format!("model {name}"),
         seen: format!("engines announce {name}, and none announces {other}"),
         expected: "one name for one model".to_owned(),
@@ -179,6 +184,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
     Some(match model.tokenizer_error.as_str() {
         "" => Diagnosis {
             level: Level::Warning,
+            part: Part::Models,
             subject,
             seen: "no tokenizer: only token ids and block keys can be scored".to_owned(),
             expected: "a source for its tokenizer and chat template".to_owned(),
@@ -188,6 +194,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
         },
         error if model.tokenizer => Diagnosis {
             level: Level::Warning,
+            part: Part::Models,
             subject,
             seen: error.to_owned(),
             expected: "the tokens of its chats, from its files or from its engines".to_owned(),
@@ -195,6 +202,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
         },
         error => Diagnosis {
             level: Level::Error,
+            part: Part::Models,
             subject,
             seen: error.to_owned(),
             expected: "a tokenizer and chat template that can be loaded".to_owned(),
@@ -255,6 +263,7 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level,
+        part: Part::Models,
         subject: format!("model {}", model.name),
         seen: model.token_difference.clone(),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 use indexer_ingest::IngestReport;
 use parking_lot::Mutex;
 use proto_api::v1::EndpointInfo;
 use tokio::time::Instant;
 
 use crate::cluster::{ProcessState, Processes};
-use crate::names::{address_of, some_names};
+use crate::names::address_of;
 
 /// In a rolling update, ingestors find a new scorer only when their DNS answers have expired.
 const SHARED_FOR_MIN: Duration = Duration::from_secs(120);
@@ -57,6 +57,7 @@ impl SharedStoreCheck {
 
         Some(Diagnosis {
             level: Level::Warning,
+            part: Part::Store,
             subject: format!("Redis prefix {}", self.prefix),
             seen: format!(
                 "another deployment seems to use this store: it has ingestors that do not report \

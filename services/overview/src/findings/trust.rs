@@ -3,14 +3,12 @@
 //! A late start needs no operator, and neither does a loss that the index has recovered from. The scorer
 //! itself reports the engines whose blocks it cannot link.
 
-use std::collections::BTreeMap;
-
 use common_server::diagnosis::Diagnosis;
 use proto_api::v1::{EndpointInfo, LearningPhase, Trust, TrustReason};
 
 use super::publisher_context::{PublisherDiagnosticEvidence, warning};
 use crate::learning::phase_of;
-use crate::names::{NAMES_MAX, publisher_name, some_names};
+use crate::names::publisher_name;
 use crate::trust::meaning_of;
 
 const NO_GAP: &str = "no gap that the replay socket cannot fill";
@@ -25,7 +23,6 @@ const SWITCH_FORMAT: &str = "KVAtlas cannot learn this cache, because the store'
     switched, or the scorer is of an older release. Upgrade all processes, and \
     run them without store.keep_format";
 
-/// One event often hits a whole fleet, so many publishers with the same problem share one finding.
 pub(super) fn diagnose(
     heard: &[&EndpointInfo],
     context: &PublisherDiagnosticEvidence<'_>,
@@ -38,7 +35,7 @@ pub(super) fn diagnose(
             found.extend(waiting_blocks(endpoint, &subject));
         }
     }
-    merge_alike(found)
+    found
 }
 
 fn lack_of_trust(
@@ -211,36 +208,11 @@ fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
     ))
 }
 
-fn merge_alike(found: Vec<Diagnosis>) -> Vec<Diagnosis> {
-    let mut positions = BTreeMap::new();
-    let mut kinds: Vec<Vec<Diagnosis>> = Vec::new();
-    for finding in found {
-        let kind = (finding.expected.clone(), finding.advice.clone());
-        let position = *positions.entry(kind).or_insert_with(|| {
-            kinds.push(Vec::new());
-            kinds.len() - 1
-        });
-        kinds[position].push(finding);
-    }
-
-    for alike in kinds.iter_mut().filter(|alike| alike.len() > NAMES_MAX) {
-        let names = Vec::from_iter(alike.iter().map(|finding| finding.subject.as_str()));
-        let mut merged = Diagnosis {
-            subject: some_names(&names),
-            ..alike[0].clone()
-        };
-        if alike.iter().any(|finding| finding.seen != merged.seen) {
-            merged.seen += ", at the first of them";
-        }
-        *alike = vec![merged];
-    }
-    kinds.concat()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use common_server::diagnosis::summarize;
     use proto_api::v1::{LearningInfo, StatsResponse};
     use serde_json::json;
 
@@ -286,11 +258,11 @@ mod tests {
         }
 
         let report = json!({"publishers": publishers, "findings": findings});
-        examine(&ClusterDiagnosticSnapshot {
+        summarize(&examine(&ClusterDiagnosticSnapshot {
             index: Some((endpoints, StatsResponse::default())),
             ingestors: vec![Arc::new(serde_json::from_value(report).unwrap())],
             ..ClusterDiagnosticSnapshot::default()
-        })
+        }))
     }
 
     #[test]

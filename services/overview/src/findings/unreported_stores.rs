@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::IngestReport;
 use scorer_server::Replicas;
 
@@ -61,6 +61,7 @@ impl NamedStore {
 
         Diagnosis {
             level: Level::Warning,
+            part: Part::Processes,
             subject: format!("ingestors of {label}"),
             seen: format!(
                 "none reports to this scorer as cluster {label}, so Score may use the wrong tokens or \

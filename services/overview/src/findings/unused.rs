@@ -2,13 +2,12 @@
 
 use std::net::SocketAddr;
 
-use common_server::diagnosis::{Diagnosis, Level};
+use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use scorer_server::SharedTierSettings;
 
 use super::ClusterDiagnosticSnapshot;
-use crate::names::some_names;
 
 /// A mistyped engine of a shared tier would never be scored with the tier's blocks.
 pub(super) fn unknown_tier_endpoints(
@@ -34,6 +33,7 @@ pub(super) fn unknown_tier_endpoints(
 
         (!unknown.is_empty()).then(|| Diagnosis {
             level: Level::Warning,
+            part: Part::Setup,
             subject: format!("shared tier {}", tier.medium),
             seen: format!("neither a pool nor the index has {}", some_names(&unknown)),
             expected: "the addresses of engines, as `kvatlas endpoints` lists them".to_owned(),

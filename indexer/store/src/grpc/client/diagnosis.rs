@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use common_server::tls::TlsSettingNames;
 use parking_lot::Mutex;
 use proto_api::StoreFailure;
@@ -52,6 +52,7 @@ impl ConnectionWarningReporter {
         let finding = Diagnoses::default();
         finding.set(vec![Diagnosis {
             level: Level::Error,
+            part: Part::Store,
             subject: format!("store leader {leader}"),
             seen: "the other nodes name it as their leader, but it does not answer this process's writes".to_owned(),
             expected: "a leader that ingestors and scorers can reach".to_owned(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineDescription;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_ingest::{
     EngineCondition, EngineOutage, EventSocketAvailability, IngestorHandle, PoolEngine, RankSockets,
 };
@@ -71,6 +71,7 @@ async fn open_pool(config: &Config) -> Pool {
             }
             Err(error) => findings.set(vec![Diagnosis {
                 level: Level::Warning,
+                part: Part::Engines,
                 subject: "pool".to_owned(),
                 seen: format!("the ingestor cannot read it: {error:#}"),
                 expected: "a list of the engines whose KV events to subscribe to".to_owned(),

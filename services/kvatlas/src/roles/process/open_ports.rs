@@ -1,7 +1,7 @@
 //! Says which ports strangers can use, so that nobody takes an open port for a closed one.
 
 use common_server::access::is_loopback;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_ingest::BindSettings;
 use indexer_store::StoreTls;
 use services_config::{Config, Role};
@@ -96,6 +96,7 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
 
     Some(Diagnosis {
         level: Level::Warning,
+        part: Part::Setup,
         subject: "open ports".to_owned(),
         seen: format!(
             "{why_it_looks_closed}, but other machines can use {} without authentication",

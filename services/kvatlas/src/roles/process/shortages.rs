@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use common_server::cgroup::Cgroups;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use common_server::memory;
 use common_server::metrics::{Metrics, ProcessUsage};
 use rustix::io::Errno;
@@ -251,6 +251,7 @@ impl Utilization {
 
         Diagnosis {
             level: Level::Warning,
+            part: Part::Processes,
             subject: subject.to_owned(),
             seen: format!("the process uses nearly all of its {limit}"),
             expected: format!("less than {:.0} % of the limit", SHORT_UNTIL * 100.0),

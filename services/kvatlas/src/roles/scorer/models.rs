@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, with_causes};
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use scorer_prompt::{LOAD_MAX, LibraryError};
 use scorer_server::Scorer;
 use services_config::{Config, models_settings};
@@ -54,6 +54,7 @@ async fn reload(scorer: Arc<Scorer>, config: Arc<Config>) -> Result<Vec<(String,
 fn kept_tokenizer((model, error): &(String, LibraryError)) -> Diagnosis {
     Diagnosis {
         level: Level::Error,
+        part: Part::Models,
         subject: format!("the changed tokenizer of model {model}"),
         seen: with_causes(error),
         expected: "a tokenizer that can be loaded".to_owned(),

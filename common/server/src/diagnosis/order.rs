@@ -1,0 +1,111 @@
+//! The order of findings: a cause comes before its symptoms.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Diagnosis, Level};
+
+/// What a finding is about. The chart's alerts have the same names in their label `part`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Part {
+    /// Settings, certificates and other files.
+    Setup,
+    Store,
+    /// Processes that are missing, or short of a resource.
+    Processes,
+    /// Engines and their pools.
+    Engines,
+    /// Names, tokenizers and chat templates.
+    Models,
+    Peers,
+    /// The scorers' copies of the store.
+    Index,
+    /// The way of the KV events into the store, and the trust in them.
+    Events,
+    /// Calls and requests that fail or wait.
+    Calls,
+    Readiness,
+    /// The finding is from another release, which names no part or a new one.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// No fault of another part leads to such a finding, so the worse ones come first.
+    Cause(Urgency, Part),
+    /// A fault of any earlier part may lead to such a finding.
+    Symptom(Part, Urgency),
+    /// Nothing fails yet, as with a certificate that expires next week.
+    Precaution,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    Error,
+    Warning,
+}
+
+/// Findings of the same rank keep their order.
+pub fn put_causes_first(findings: &mut [Diagnosis]) {
+    findings.sort_by_key(rank);
+}
+
+fn rank(finding: &Diagnosis) -> Rank {
+    let urgency = match finding.level {
+        Level::Error => Urgency::Error,
+        Level::Warning => Urgency::Warning,
+    };
+
+    match finding.part {
+        Part::Setup if urgency == Urgency::Warning => Rank::Precaution,
+        Part::Index | Part::Events | Part::Calls | Part::Readiness => {
+            Rank::Symptom(finding.part, urgency)
+        }
+        part => Rank::Cause(urgency, part),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn finding(level: &str, part: Option<&str>) -> Diagnosis {
+        let mut fields =
+            json!({"level": level, "subject": "", "seen": "", "expected": "", "advice": ""});
+        if let Some(part) = part {
+            fields["part"] = part.into();
+        }
+        serde_json::from_value(fields).unwrap()
+    }
+
+    #[test]
+    fn causes_come_before_symptoms_and_precautions_come_last() {
+        let ordered = [
+            ("error", "store"),
+            ("error", "engines"),
+            ("warning", "store"),
+            ("warning", "processes"),
+            ("error", "index"),
+            ("warning", "events"),
+            ("error", "calls"),
+            ("warning", "setup"),
+        ]
+        .map(|(level, part)| finding(level, Some(part)));
+
+        let mut findings = ordered.clone();
+        findings.reverse();
+        put_causes_first(&mut findings);
+
+        assert_eq!(findings, ordered);
+    }
+
+    #[test]
+    fn finding_of_another_release_is_read_without_a_known_part() {
+        assert_eq!(finding("error", None).part, Part::Unknown);
+        assert_eq!(finding("error", Some("weather")).part, Part::Unknown);
+    }
+}

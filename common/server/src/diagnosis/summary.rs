@@ -1,0 +1,115 @@
+//! One fault often hits a whole fleet, so findings with the same remedy are shown as one.
+
+use std::collections::BTreeMap;
+
+use super::{Diagnosis, Level};
+
+/// A longer list of names in a finding is cut.
+pub const NAMES_MAX: usize = 3;
+
+/// Such as `a, b, c and 14 more`.
+#[must_use]
+pub fn some_names(names: &[&str]) -> String {
+    let (named, rest) = names.split_at(names.len().min(NAMES_MAX));
+    match rest.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+/// Merges the findings that have the same remedy, at the position of the first. A few that differ in
+/// more than their subjects stay apart, since merging would hide what was seen.
+#[must_use]
+pub fn summarize(findings: &[Diagnosis]) -> Vec<Diagnosis> {
+    let mut summary = Vec::new();
+    for alike in by_remedy(findings) {
+        if alike.len() > NAMES_MAX || differ_only_in_subject(&alike) {
+            summary.push(merge(&alike));
+        } else {
+            summary.extend(alike.into_iter().cloned());
+        }
+    }
+    summary
+}
+
+/// No group is empty.
+fn by_remedy(findings: &[Diagnosis]) -> Vec<Vec<&Diagnosis>> {
+    let mut positions = BTreeMap::new();
+    let mut groups: Vec<Vec<&Diagnosis>> = Vec::new();
+
+    for finding in findings {
+        let remedy = (finding.level == Level::Error, finding.part, &finding.advice);
+        let position = *positions.entry(remedy).or_insert(groups.len());
+        if position == groups.len() {
+            groups.push(Vec::new());
+        }
+        groups[position].push(finding);
+    }
+    groups
+}
+
+fn differ_only_in_subject(alike: &[&Diagnosis]) -> bool {
+    let first = alike[0];
+    alike
+        .iter()
+        .all(|other| other.seen == first.seen && other.expected == first.expected)
+}
+
+fn merge(alike: &[&Diagnosis]) -> Diagnosis {
+    let subjects = Vec::from_iter(alike.iter().map(|finding| finding.subject.as_str()));
+    let text_of_first = |text: fn(&Diagnosis) -> &str| {
+        let first = text(alike[0]);
+        if alike.iter().all(|other| text(other) == first) {
+            first.to_owned()
+        } else {
+            format!("{first} (at the first of them)")
+        }
+    };
+
+    Diagnosis {
+        subject: some_names(&subjects),
+        seen: text_of_first(|finding| &finding.seen),
+        expected: text_of_first(|finding| &finding.expected),
+        ..alike[0].clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::Part;
+
+    fn finding(subject: &str, seen: &str, advice: &str) -> Diagnosis {
+        Diagnosis {
+            level: Level::Warning,
+            part: Part::Engines,
+            subject: subject.to_owned(),
+            seen: seen.to_owned(),
+            expected: "an engine".to_owned(),
+            advice: advice.to_owned(),
+        }
+    }
+
+    #[test]
+    fn many_findings_with_one_remedy_are_summarized_as_one() {
+        let silent = |number| finding(&format!("e{number}"), &format!("{number} s"), "start it");
+        let mut findings = Vec::from_iter((0..300).map(silent));
+        findings.insert(7, finding("other", "full", "empty it"));
+
+        let [silent, other] = summarize(&findings).try_into().unwrap();
+
+        assert_eq!(silent.subject, "e0, e1, e2 and 297 more");
+        assert_eq!(silent.seen, "0 s (at the first of them)");
+        assert_eq!(silent.expected, "an engine");
+        assert_eq!(other, findings[7]);
+    }
+
+    #[test]
+    fn few_findings_are_merged_only_if_nothing_is_lost() {
+        let equal = [finding("a", "down", "fix"), finding("b", "down", "fix")];
+        let different = [finding("a", "down", "fix"), finding("b", "slow", "fix")];
+
+        assert_eq!(summarize(&equal), [finding("a, b", "down", "fix")]);
+        assert_eq!(summarize(&different), different);
+    }
+}
