@@ -16,6 +16,7 @@ mod clients;
 mod jwt;
 mod layer;
 mod operators;
+mod refusals;
 mod reviews;
 mod revocable;
 mod token;
@@ -23,9 +24,9 @@ mod token;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 
-use axum::http::{Method, Request, StatusCode};
+use axum::http::{Method, Request, StatusCode, Uri};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
@@ -35,16 +36,18 @@ pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
+use self::jwt::JwtClaims;
 pub use self::jwt::service_account_of;
 pub use self::layer::AccessControlService;
 pub use self::operators::{OperatorOnlyCalls, check_operator};
+use self::refusals::Refusal;
+pub(crate) use self::refusals::register;
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
 pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
 use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
-use crate::http::error_code;
+use crate::http::FailureReason;
 use crate::listener::ConnectionPeerIdentity;
-use crate::metrics::{Counters, Registry};
 use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 
 /// What a client may do. A greater right includes the smaller ones.
@@ -137,16 +140,6 @@ pub enum Denied {
     NotOperator { from: String },
 }
 
-static DENIED_CALLS: LazyLock<Counters<1>> = LazyLock::new(Counters::default);
-
-pub(crate) fn register(registry: &mut Registry) {
-    registry.declare_as(
-        "kvatlas_access_denied",
-        "Calls and streams that access control has refused, by result",
-        DENIED_CALLS.clone(),
-    );
-}
-
 impl Denied {
     fn status(&self) -> StatusCode {
         match self {
@@ -154,12 +147,6 @@ impl Denied {
             Self::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::FORBIDDEN,
         }
-    }
-
-    fn counted(self) -> Self {
-        let result = error_code(self.status().as_u16());
-        DENIED_CALLS.get_or_create(&[("result", result)]).inc();
-        self
     }
 }
 
@@ -237,6 +224,7 @@ impl AllowedClients {
             state: Arc::clone(state),
             token: bearer_token(request.headers()).map(Box::from),
             connection: request.extensions().get().cloned(),
+            uri: request.uri().clone(),
             needed,
         })))
     }
@@ -247,6 +235,7 @@ struct RequestCredentials {
     state: Arc<ClientAuthenticator>,
     token: Option<Box<[u8]>>,
     connection: Option<ConnectionPeerIdentity>,
+    uri: Uri,
     needed: Right,
 }
 
@@ -299,8 +288,44 @@ impl RequestCredentials {
             let claim = Arc::clone(&self);
             let checked = tokio::spawn(async move { claim.check().await }).await;
             if let Ok(Err(denied)) = checked {
-                return denied.counted();
+                self.record_refusal(&denied);
+                return denied;
             }
+        }
+    }
+
+    fn record_refusal(&self, denied: &Denied) -> FailureReason {
+        let credentials = match denied {
+            Denied::Unknown => Some(self.describe("unknown")),
+            Denied::Expired => Some(self.describe("expired")),
+            _ => None,
+        };
+        let refusal = Refusal {
+            denied,
+            connection: self.connection.as_ref(),
+            credentials,
+            path: self.uri.path(),
+        };
+        refusal.record()
+    }
+
+    /// Names the client as far as the credentials do. `fault` is an adjective that begins with a vowel.
+    fn describe(&self, fault: &str) -> String {
+        let Some(token) = self.token.as_deref() else {
+            let connection = self.connection.as_ref();
+            return match connection.and_then(|peer| peer.certificate_names().first()) {
+                Some(name) => format!("no token, and an {fault} certificate for {name}"),
+                None => "no token and no certificate".to_owned(),
+            };
+        };
+
+        if let Some(name) = self.state.clients().former_owner(token) {
+            return format!("the revoked token of {name}");
+        }
+        let claims = str::from_utf8(token).ok().and_then(JwtClaims::of);
+        match claims.and_then(|claims| claims.account()) {
+            Some(account) => format!("an {fault} token that claims the service account {account}"),
+            None => format!("an {fault} token"),
         }
     }
 }
@@ -326,8 +351,9 @@ async fn reload_clients(state: Weak<ClientAuthenticator>) {
         match Clients::read(&state.file).await {
             // A file is blank for a moment while it is overwritten, which must not end all streams.
             Ok(clients) if clients.is_blank && (is_early || !was_blank) => was_blank = true,
-            Ok(clients) => {
+            Ok(mut clients) => {
                 was_blank = clients.is_blank;
+                clients.remember_tokens_of(&state.clients());
                 *state.clients.write() = Arc::new(clients);
                 broken.clear();
             }

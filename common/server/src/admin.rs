@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::diagnosis::{self, Diagnosis};
-use crate::metrics::{CONTENT_TYPE, Metrics, plain_text};
+use crate::metrics::{CONTENT_TYPE, Metrics, Registry, plain_text};
 
 const OPENMETRICS_MEDIA_TYPE: &[u8] = b"application/openmetrics-text";
 
@@ -136,6 +136,17 @@ impl Readiness {
             gates: Arc::default(),
             draining: stop.child_token(),
         }
+    }
+
+    pub fn register(&self, registry: &mut Registry) {
+        let readiness = self.clone();
+        registry.collect(move |scrape| {
+            scrape.gauge(
+                "kvatlas_process_ready",
+                "1 if the process is ready, as at /readyz, and otherwise 0",
+                u64::from(readiness.report().ready),
+            );
+        });
     }
 
     /// Registers a condition that does not hold yet.

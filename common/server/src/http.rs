@@ -24,7 +24,7 @@ use tower::{Service, ServiceExt};
 
 use crate::listener::{Connection, ConnectionPermit, Listener};
 use body::{BusyReportingResponseBody, RequestBusyReporter, TimeLimitedRequestBody};
-pub use errors::{error_code, error_response, with_json_errors};
+pub use errors::{FailureReason, error_code, error_response, with_json_errors};
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 

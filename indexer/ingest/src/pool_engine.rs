@@ -71,6 +71,8 @@ pub struct EngineCondition {
     /// The pool's name for the engine.
     pub name: Option<String>,
     pub is_draining: bool,
+    /// It has answered `GET /v1/models` with 401.
+    pub wants_key: bool,
     pub outage: Option<EngineOutage>,
     pub event_socket: EventSocketAvailability,
 }

@@ -315,7 +315,7 @@ mod tests {
     use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreStatus};
 
     use super::*;
-    use crate::remote_status::is_current;
+    use crate::remote_status::{best_of, is_current};
 
     /// Nodes 1 to 3. Those with a reason do not answer.
     fn status(leader_id: Option<u64>, reasons: [&str; 3]) -> ClusterStatus {
@@ -377,6 +377,15 @@ mod tests {
             leader.ready = ready;
             assert_eq!(is_current(&status), expected);
         }
+    }
+
+    #[test]
+    fn status_with_members_is_preferred_to_a_later_one_of_an_empty_node() {
+        let of_empty_node = ClusterStatus::from(StoreStatus::default());
+
+        let best = best_of(vec![status(None, ["", "", ""]), of_empty_node]);
+
+        assert_eq!(best.unwrap().nodes.len(), 3);
     }
 
     #[test]

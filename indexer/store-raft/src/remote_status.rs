@@ -34,10 +34,10 @@ impl StatusClient {
         Self(addresses.iter().map(client).collect())
     }
 
-    /// The status from a node that reaches the leader, or else from any node. A single node may be
-    /// partitioned from the others.
+    /// The status from a node that reaches the leader, or else from one that knows the members. A single
+    /// node may be partitioned from the others, and one that has lost its disk knows nothing.
     pub fn best_status(&self) -> BoxFuture<'_, Option<ClusterStatus>> {
-        Box::pin(async move { self.statuses_until(is_current).await.pop() })
+        Box::pin(async move { best_of(self.statuses_until(is_current).await) })
     }
 
     /// The nodes' answers as they arrive, up to the first that `is_enough`.
@@ -88,6 +88,11 @@ impl StatusClient {
         }
         join_all(checks).await.into_iter().flatten().collect()
     }
+}
+
+pub(crate) fn best_of(statuses: Vec<ClusterStatus>) -> Option<ClusterStatus> {
+    let quality = |status: &ClusterStatus| (is_current(status), !status.nodes.is_empty());
+    statuses.into_iter().max_by_key(quality)
 }
 
 async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {

@@ -14,8 +14,11 @@ pub const SLOW_FSYNC: Duration = Duration::from_millis(200);
 /// A disk hangs once a write has taken this long.
 pub const HUNG_FSYNC: Duration = Duration::from_secs(2);
 
-/// The number of writes whose median is typical.
-const SAMPLES: usize = 5;
+/// The number of writes that are kept. Their mean shows a disk of which only some writes are slow.
+const SAMPLES: usize = 30;
+
+/// The median of so many writes shows at once a disk that has become slow.
+const LATEST_SAMPLES: usize = 5;
 
 /// An older write says nothing about the disk.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
@@ -96,20 +99,28 @@ impl FsyncTimes {
         (running_for > HUNG_FSYNC).then_some(running_for)
     }
 
-    /// The median of the last few writes, or the time of one that hangs. Zero for an idle disk.
+    /// What a write takes lately, or the time of one that hangs. A single stall does not count. Zero for
+    /// an idle disk.
     pub fn typical(&self) -> Duration {
         if let Some(hung_for) = self.hung_for() {
             return hung_for;
         }
 
-        let mut times = [Duration::ZERO; SAMPLES];
-        for (time, write) in times.iter_mut().zip(&self.recent.lock().finished) {
+        let mut newest_first = [Duration::ZERO; SAMPLES];
+        let recent = self.recent.lock();
+        for (time, write) in newest_first.iter_mut().zip(recent.finished.iter().rev()) {
             if write.began_at.elapsed() < SAMPLE_TTL {
                 *time = write.took;
             }
         }
-        times.sort_unstable();
-        times[SAMPLES / 2]
+        drop(recent);
+
+        let longest = newest_first.iter().max().copied().unwrap_or_default();
+        let mean = (newest_first.iter().sum::<Duration>() - longest) / (SAMPLES as u32 - 1);
+
+        let latest = &mut newest_first[..LATEST_SAMPLES];
+        latest.sort_unstable();
+        mean.max(latest[LATEST_SAMPLES / 2])
     }
 }
 
@@ -181,6 +192,25 @@ mod tests {
         write(&times, 5, SLOW_FSYNC).await;
         advance(SAMPLE_TTL).await;
         assert!(!is_named(&times), "the disk is idle");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn disk_that_stalls_at_every_third_write_is_slow_and_one_stall_is_not() {
+        let times = FsyncTimes::default();
+        let (stall, fast) = (Duration::from_millis(1_800), Duration::from_millis(2));
+
+        write(&times, 1, 10 * stall).await;
+        write(&times, 1, fast).await;
+        assert!(!is_named(&times));
+
+        for _ in 0..10 {
+            write(&times, 1, stall).await;
+            write(&times, 2, fast).await;
+        }
+        assert!(is_named(&times));
+
+        write(&times, SAMPLES, fast).await;
+        assert!(!is_named(&times));
     }
 
     #[tokio::test(start_paused = true)]

@@ -385,6 +385,11 @@ impl Engine {
         self.process.lock().earlier_run_seen_at
     }
 
+    /// Whether this run of the engine has answered `GET /v1/models` with 401.
+    pub fn wants_key(&self) -> bool {
+        self.process.lock().wants_key
+    }
+
     /// Whether the engine is so new that its first scrape has not ended.
     pub fn is_pending(&self) -> bool {
         self.load.load().is_none() && self.scrape_failures.load(Relaxed) == 0

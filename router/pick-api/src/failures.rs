@@ -20,8 +20,8 @@ impl PickHandler {
     pub fn count_failures_of(&self, calls: &FailedCallCounters) {
         for path in PATHS {
             let decider = Arc::clone(&self.decider);
-            calls.register(path, CallKind::Pick, move |status, _| {
-                if let Some(kind) = refusal_of(status) {
+            calls.register(path, CallKind::Pick, move |call| {
+                if let Some(kind) = refusal_of(call.status) {
                     decider.refused("", None, kind);
                 }
             });

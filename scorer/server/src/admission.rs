@@ -29,6 +29,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use axum::extract::Request;
+use common_server::failed_calls::CallOrigin;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -109,7 +110,10 @@ impl QueryAdmissionControl {
         let BufferedRequestBody { body, reservation } = read.await?;
 
         // The clock starts here, because a slow upload is no sign of overload.
-        let arrival = QueryArrival::now(timeout);
+        let arrival = QueryArrival {
+            origin: CallOrigin::of(&head.headers, &head.extensions),
+            ..QueryArrival::now(timeout)
+        };
         let queued = self.enqueue_reserved(reservation, arrival)?;
 
         head.extensions.insert(arrival);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use common_server::failed_calls::{CallKind, FailedCallCounters, note_counted};
+use common_server::failed_calls::{CallKind, FailedCall, FailedCallCounters, note_counted};
 use common_server::http::error_code;
 use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
 use scorer_analytics::SavingsTally;
 
-use crate::query_totals::QueryTotals;
+use crate::query_totals::{LastFailure, QueryTotals};
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [
@@ -98,6 +98,7 @@ pub struct ScorerMetrics {
     panics: Counter,
     pub(crate) engine_prompts: Counters<1>,
     totals: Arc<Mutex<QueryTotals>>,
+    last_failure: Arc<Mutex<Option<LastFailure>>>,
     pub(crate) routes: RouteMetrics,
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
@@ -144,6 +145,7 @@ impl Default for ScorerMetrics {
                 "Prompts whose token ids a query needed from an engine, by result",
             ),
             totals: Arc::default(),
+            last_failure: Arc::default(),
             routes: RouteMetrics::declare(&mut registry),
             links: LinkMetrics::declare(&mut registry),
             causes: Arc::default(),
@@ -157,14 +159,14 @@ impl ScorerMetrics {
     pub fn count_failures_of(&self, calls: &FailedCallCounters) {
         for (path, rpc) in QUERY_PATHS {
             let metrics = self.clone();
-            let count = move |status, elapsed| metrics.failed(rpc, status, elapsed);
-            calls.register(path, CallKind::Score, count);
+            calls.register(path, CallKind::Score, move |call| metrics.failed(rpc, call));
         }
 
         for (path, kind) in ROUTE_PATHS {
             let metrics = self.routes.clone();
-            let count = move |status, _| metrics.answered(kind, error_code(status));
-            calls.register(path, CallKind::Route, count);
+            calls.register(path, CallKind::Route, move |call| {
+                metrics.answered(kind, error_code(call.status));
+            });
         }
     }
 
@@ -181,6 +183,11 @@ impl ScorerMetrics {
         self.totals.lock().clone()
     }
 
+    /// The latest of the calls that [`QueryTotals::faults`] counts.
+    pub fn last_failure(&self) -> Option<LastFailure> {
+        self.last_failure.lock().clone()
+    }
+
     /// `best` is the part of the prompt's `tokens` that the best endpoint or peer can reuse.
     pub(crate) fn answered(&self, rpc: Rpc, tokens: u32, best: u32, elapsed: Duration) {
         self.count(rpc, "ok", elapsed);
@@ -192,9 +199,13 @@ impl ScorerMetrics {
         }
     }
 
-    pub(crate) fn failed(&self, rpc: Rpc, http_status: u16, elapsed: Duration) {
-        self.count(rpc, error_code(http_status), elapsed);
-        self.totals.lock().count_failure(http_status);
+    pub(crate) fn failed(&self, rpc: Rpc, call: FailedCall<'_>) {
+        self.count(rpc, error_code(call.status), call.elapsed);
+
+        let is_fault = self.totals.lock().count_failure(call.status, call.origin);
+        if is_fault {
+            *self.last_failure.lock() = Some(LastFailure::of(call));
+        }
     }
 
     fn count(&self, rpc: Rpc, result: &'static str, elapsed: Duration) {

@@ -1,8 +1,10 @@
 //! The sums of a scorer's queries, in a form that can be sent to other scorers and added up.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use common_server::failed_calls::CANCELLED;
+use common_server::failed_calls::{CANCELLED, CallOrigin, FailedCall};
+use common_server::http::error_code;
 use serde::{Deserialize, Serialize};
 
 /// Bucket `n` of the latencies begins at 2^(n/4) times this.
@@ -10,6 +12,28 @@ const SHORTEST_S: f64 = 1e-5;
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
 /// The last bucket begins at 35 s.
 const BUCKETS: usize = 88;
+
+/// A reason may quote a caller's text, such as the name of a model.
+const REASON_CHARS_MAX: usize = 400;
+
+/// What operators are told about failing calls.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastFailure {
+    pub status: u16,
+    pub reason: String,
+    pub caller: Option<IpAddr>,
+}
+
+impl LastFailure {
+    pub(crate) fn of(call: FailedCall<'_>) -> Self {
+        let code = error_code(call.status);
+        Self {
+            status: call.status,
+            reason: format!("{code}: {:.REASON_CHARS_MAX$}", call.reason),
+            caller: call.origin.address,
+        }
+    }
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -21,6 +45,8 @@ pub struct QueryTotals {
     pub refused: u64,
     /// Calls that would fail at any scorer, such as those for an unknown model or from an unknown client.
     pub rejected: u64,
+    /// The part of `rejected` that is not the normal operation of a picker.
+    pub rejected_unexpectedly: u64,
     pub prompt_tokens: u64,
     /// The part of `prompt_tokens` that each prompt's best endpoint can reuse.
     pub matched_tokens: u64,
@@ -42,7 +68,10 @@ impl QueryTotals {
         self.latencies[bucket] += 1;
     }
 
-    pub fn count_failure(&mut self, http_status: u16) {
+    /// Returns whether the call is one of the [`faults`](Self::faults).
+    pub fn count_failure(&mut self, http_status: u16, origin: CallOrigin) -> bool {
+        let faults_before = self.faults();
+
         self.calls += 1;
         match http_status {
             CANCELLED => {}
@@ -51,8 +80,19 @@ impl QueryTotals {
                 self.refused += 1;
             }
             500.. => self.failed += 1,
-            _ => self.rejected += 1,
+            _ => {
+                self.rejected += 1;
+                if !origin.is_picker || matches!(http_status, 401 | 403) {
+                    self.rejected_unexpectedly += 1;
+                }
+            }
         }
+        self.faults() > faults_before
+    }
+
+    /// The calls that have failed for another reason than overload or a picker's normal operation.
+    pub fn faults(&self) -> u64 {
+        self.failed.saturating_sub(self.refused) + self.rejected_unexpectedly
     }
 
     #[must_use]
@@ -92,6 +132,10 @@ impl QueryTotals {
             failed: operation(self.failed, other.failed),
             refused: operation(self.refused, other.refused),
             rejected: operation(self.rejected, other.rejected),
+            rejected_unexpectedly: operation(
+                self.rejected_unexpectedly,
+                other.rejected_unexpectedly,
+            ),
             prompt_tokens: operation(self.prompt_tokens, other.prompt_tokens),
             matched_tokens: operation(self.matched_tokens, other.matched_tokens),
             latencies: latencies.collect(),

@@ -404,10 +404,7 @@ impl Scorer {
 
             match &result {
                 Ok(outcome) => self.count_answer(rpc, outcome, start.elapsed()),
-                Err(failure) => {
-                    self.metrics
-                        .failed(rpc, failure.kind.http_status(), start.elapsed())
-                }
+                Err(failure) => self.metrics.failed(rpc, arrival.failed(failure)),
             }
             result
         })

@@ -347,6 +347,7 @@ paths:
                 type: object
                 properties:
                   findings: *diagnoses
+                  merged_findings: *diagnoses
                   engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text, cluster: *text}}}
                   has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index and of the ingestors' pools}
                   missing_engines: {type: integer, description: "The engines whose KV events should reach the index, and do not"}
@@ -366,6 +367,7 @@ paths:
                           now: &indexSpan
                             type: object
                             properties: {seconds: *count, calls: *count, failed: *count, refused: *count, rejected: *count, prompt_tokens: *count, matched_tokens: *count,
+                              rejected_unexpectedly: {type: integer, description: "The part of `rejected` that is not the normal operation of a picker"},
                               p50_seconds: {type: [number, "null"]}, p99_seconds: {type: [number, "null"]},
                               messages: *count, age_ms: *countOrNull, blocks: *countOrNull, engines: *countOrNull}
                           total: *indexSpan
@@ -512,6 +514,7 @@ paths:
                           properties:
                             name: *text
                             is_draining: *flag
+                            wants_key: *flag
                             outage: {type: [object, "null"], description: Why the engine does not respond, properties: {level: *level, seen: *text, advice: *text}}
                             event_socket: {enum: [own, elsewhere, absent, unreported], description: Where the engine says that it publishes}
         default: *error

@@ -3,6 +3,7 @@
 //! The findings, the dashboard, the metric and the log all read this one comparison.
 
 mod cause;
+mod departures;
 mod gauge;
 mod pooled;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use router_admin::PoolListing;
 
 use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
+pub(crate) use self::departures::Departures;
 pub(crate) use self::gauge::MissingEnginesGauge;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
 use crate::names::address_of;
@@ -286,7 +288,8 @@ impl<'a> EnginesWithEvents<'a> {
 
         match cause {
             MissingEventsCause::Unsupported => return false,
-            MissingEventsCause::NotConnected => return true,
+            MissingEventsCause::NotConnected | MissingEventsCause::WantsKey => return true,
+            MissingEventsCause::NoModel if engine.names_event_port() => return true,
             // The engine is loading its model, and the picker's finding says so.
             MissingEventsCause::Down(outage)
                 if outage.level == Level::Warning && listed.cause.is_some() =>

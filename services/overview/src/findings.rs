@@ -5,6 +5,7 @@
 //! of the processes that it is given.
 
 mod backlog;
+mod failing_calls;
 mod ingestors;
 mod overload;
 mod pool;
@@ -30,14 +31,16 @@ use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
 
+pub(crate) use self::failing_calls::FailingCallsCheck;
 pub(crate) use self::overload::OverloadCheck;
 pub use self::pool::{examine_pool_problems, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;
 pub(crate) use self::unreported_stores::{NamedStore, unreported_stores};
 use crate::cluster::{Backlog, PickerPools};
-use crate::coverage::EngineCoverage;
+use crate::coverage::{Departures, EngineCoverage};
 use crate::learning::{FleetLearningProgress, waits_for_prompts};
+use crate::names::publisher_name;
 
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
@@ -114,6 +117,10 @@ impl ClusterDiagnosticSnapshot {
         !self.peers().is_empty() && self.pool.is_none() && self.coverage.unindexed.is_empty()
     }
 
+    pub(crate) fn departures(&self) -> Departures {
+        Departures::of(&self.ingestors, self.pool.as_ref())
+    }
+
     /// The publishers that were connected to an ingestor, and are to none.
     pub(crate) fn disconnected_publishers(&self) -> BTreeSet<&str> {
         ingestors::publisher_context(&self.ingestors, false).disconnected
@@ -122,9 +129,11 @@ impl ClusterDiagnosticSnapshot {
 
 /// One finding for each subject, with the causes first.
 pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
+    let departures = evidence.departures();
+
     let mut found = Vec::new();
     if let Some((endpoints, stats)) = &evidence.index {
-        found.extend(examine_publishers(evidence, endpoints, stats));
+        found.extend(examine_publishers(evidence, endpoints, stats, &departures));
         found.extend(unused::unknown_tier_endpoints(evidence, endpoints));
     }
 
@@ -132,7 +141,7 @@ pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let is_index_known = evidence.index.is_some();
     found.extend(ingestors::diagnose(
         &evidence.ingestors,
-        evidence.pool.as_ref(),
+        &departures,
         is_index_known,
     ));
     found.extend(evidence.pool.iter().flat_map(pool::diagnose));
@@ -183,6 +192,7 @@ fn examine_publishers(
     evidence: &ClusterDiagnosticSnapshot,
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
+    departures: &Departures,
 ) -> Vec<Diagnosis> {
     // A gateway that only forwards to other clusters needs no events, nor does a picker before its first call.
     let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
@@ -218,6 +228,9 @@ fn examine_publishers(
     context.peers = peers.map(|peer| peer.address.to_string()).collect();
     let missing = evidence.coverage.missing();
     context.missing = missing.map(|engine| engine.address.to_string()).collect();
+
+    let names = endpoints.iter().map(publisher_name);
+    context.departed = names.filter(|name| departures.contains(name)).collect();
 
     let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::cluster::InFlightFigures;
 use crate::findings::ClusterDiagnosticSnapshot;
-use crate::names::address_of;
+use crate::names::{address_of, publisher_name};
 
 /// An engine, a peer or a store's node, as the page shows it.
 #[derive(Debug, Clone, Serialize)]
@@ -197,6 +197,7 @@ fn indexed_engines(
 
     let with_picker = clusters_with_picker(endpoints, pooled);
     let disconnected = disconnected_addresses(evidence);
+    let departures = evidence.departures();
 
     // The index lists each rank, and the page shows each engine once.
     let mut engines = BTreeMap::new();
@@ -205,7 +206,13 @@ fn indexed_engines(
             continue;
         }
 
-        let state = if disconnected.contains(endpoint.address.as_str()) {
+        let is_disconnected = disconnected.contains(endpoint.address.as_str());
+        let is_silent = is_disconnected || endpoint.unheard_ms > 0;
+        if is_silent && departures.contains(&publisher_name(endpoint)) {
+            continue;
+        }
+
+        let state = if is_disconnected {
             "disconnected"
         } else {
             "indexed"

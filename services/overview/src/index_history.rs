@@ -55,6 +55,7 @@ struct IndexIntervalStats {
     failed: u64,
     refused: u64,
     rejected: u64,
+    rejected_unexpectedly: u64,
     prompt_tokens: u64,
     matched_tokens: u64,
     p50_seconds: Option<f64>,
@@ -182,6 +183,7 @@ impl IndexIntervalStats {
             failed: queries.failed,
             refused: queries.refused,
             rejected: queries.rejected,
+            rejected_unexpectedly: queries.rejected_unexpectedly,
             prompt_tokens: queries.prompt_tokens,
             matched_tokens: queries.matched_tokens,
             p50_seconds: queries.latency(0.5),
@@ -196,6 +198,7 @@ impl IndexIntervalStats {
 
 #[cfg(test)]
 mod tests {
+    use common_server::failed_calls::CallOrigin;
     use proto_api::FailureKind;
 
     use super::*;
@@ -250,8 +253,8 @@ mod tests {
         note(&mut history, before, &[]);
 
         let mut restarted = answers(8, 200);
-        restarted.count_failure(FailureKind::Busy.http_status());
-        restarted.count_failure(FailureKind::NotFound.http_status());
+        restarted.count_failure(FailureKind::Busy.http_status(), CallOrigin::OWN_PICKER);
+        restarted.count_failure(FailureKind::NotFound.http_status(), CallOrigin::OWN_PICKER);
         let after = vec![
             scorer("a", LONG_AGO, answers(590, 1)),
             scorer("b", JUST_NOW, restarted),

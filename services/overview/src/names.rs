@@ -13,6 +13,13 @@ pub(crate) fn publisher_name(endpoint: &EndpointInfo) -> String {
     )
 }
 
+/// The cluster in `cluster/address#rank`.
+pub(crate) fn cluster_of(publisher: &str) -> &str {
+    publisher
+        .split_once('/')
+        .map_or("", |(cluster, _rest)| cluster)
+}
+
 /// The address in `cluster/address#rank`.
 pub(crate) fn address_of(publisher: &str) -> &str {
     let without_cluster = publisher

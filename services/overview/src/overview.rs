@@ -28,8 +28,8 @@ use crate::cluster::{
 use crate::comparison::RoundRobinComparison;
 use crate::coverage::{AbsenceKey, EngineCoverage, MissingEnginesGauge};
 use crate::findings::{
-    self, ClusterDiagnosticSnapshot, NamedStore, OverloadCheck, SILENT_AFTER_S, SharedStoreCheck,
-    examine, not_ready,
+    self, ClusterDiagnosticSnapshot, FailingCallsCheck, NamedStore, OverloadCheck, SILENT_AFTER_S,
+    SharedStoreCheck, examine, not_ready,
 };
 use crate::fleet::FleetStatusBuilder;
 use crate::history::HistoryRecorder;
@@ -303,6 +303,7 @@ impl Overview {
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
         let mut overload = OverloadCheck::default();
+        let mut failing_calls = FailingCallsCheck::default();
         let picker = self.parts.pool.as_ref();
         let decisions = picker.map(|pool| pool.admin.decider.stats());
 
@@ -314,6 +315,9 @@ impl Overview {
             let scorer = self.parts.scorer.as_ref();
             let queries = scorer.map(|scorer| scorer.metrics().totals());
             overload.note(queries.as_ref(), decisions.as_deref());
+            if let Some((scorer, totals)) = scorer.zip(queries) {
+                failing_calls.note(totals, scorer.metrics().last_failure());
+            }
 
             let processes = self.processes(None).await;
             if let Ok(evidence) = self.evidence(&processes, None) {

@@ -13,6 +13,9 @@ const CHART_COMMENT: &str = "# From access.serviceAccounts:";
 /// Later charts never change the main file. This drop-in file replaces those accounts.
 const CHART_ACCOUNTS: &str = "service-accounts.clients";
 
+/// Older revoked tokens are logged as unknown.
+const REVOKED_MAX: usize = 256;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Client {
     pub(crate) name: Arc<str>,
@@ -23,6 +26,8 @@ pub(crate) struct Client {
 pub(super) struct Clients {
     /// Keyed by digest, so that the timing of a lookup does not leak the token.
     by_token: HashMap<[u8; 32], Client>,
+    /// The names of the tokens that earlier lists of this process had, the newest first.
+    revoked: Vec<([u8; 32], Arc<str>)>,
     by_certificate: HashMap<String, Client>,
     /// Keyed by `NAMESPACE/NAME`.
     by_account: HashMap<String, Client>,
@@ -120,6 +125,24 @@ impl Clients {
 
     pub(super) fn with_token(&self, token: &[u8]) -> Option<&Client> {
         self.by_token.get(&digest(token))
+    }
+
+    /// Notes the tokens of the previous list that this one lacks, so that the log can name their callers.
+    pub(super) fn remember_tokens_of(&mut self, previous: &Self) {
+        let listed = previous.by_token.iter();
+        let listed = listed.map(|(digest, client)| (*digest, Arc::clone(&client.name)));
+
+        self.revoked = listed
+            .chain(previous.revoked.iter().cloned())
+            .filter(|(digest, _)| !self.by_token.contains_key(digest))
+            .take(REVOKED_MAX)
+            .collect();
+    }
+
+    pub(super) fn former_owner(&self, token: &[u8]) -> Option<&str> {
+        let wanted = digest(token);
+        let (_, name) = self.revoked.iter().find(|(digest, _)| *digest == wanted)?;
+        Some(name)
     }
 
     pub(super) fn have_accounts(&self) -> bool {

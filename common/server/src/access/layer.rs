@@ -13,9 +13,10 @@ use tonic::Status;
 use tower::{Layer, Service};
 
 use super::boundary::ForeignHostMarker;
+use super::refusals::Refusal;
 use super::revocable::{RefusableBody, RevocableBody};
 use super::{AllowedClients, Denied};
-use crate::http::error_response;
+use crate::http::{FailureReason, error_response};
 
 /// HTTP refuses with status 401 or 403, and gRPC with `UNAUTHENTICATED` or `PERMISSION_DENIED`. A
 /// client that loses its right also loses its open requests.
@@ -59,11 +60,19 @@ where
             let claim = match claim {
                 Ok(Some(claim)) => claim,
                 Ok(None) => return inner.call(request).await,
-                Err(denied) => return Ok(B::refusal(denied.counted())),
+                Err(denied) => {
+                    let refusal = Refusal {
+                        denied: &denied,
+                        connection: request.extensions().get(),
+                        credentials: None,
+                        path: request.uri().path(),
+                    };
+                    return Ok(refuse(refusal.record(), denied));
+                }
             };
             let client = match claim.check().await {
                 Ok(client) => client,
-                Err(denied) => return Ok(B::refusal(denied.counted())),
+                Err(denied) => return Ok(refuse(claim.record_refusal(&denied), denied)),
             };
             request.extensions_mut().insert(client);
 
@@ -73,6 +82,12 @@ where
             Ok(response.map(|body| RevocableBody::response(body, claim)))
         })
     }
+}
+
+fn refuse<B: RefusableBody>(reason: FailureReason, denied: Denied) -> Response<B> {
+    let mut response = B::refusal(denied);
+    response.extensions_mut().insert(reason);
+    response
 }
 
 impl RefusableBody for axum::body::Body {

@@ -1,10 +1,10 @@
 //! The one form of errors on the ports for operators and schedulers.
 
-use axum::Json;
 use axum::body::to_bytes;
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde::Serialize;
 
 /// The longest text that becomes an error's message.
@@ -19,10 +19,22 @@ struct ErrorBody<'a> {
     field: Option<&'a str>,
 }
 
+/// An extension of an error's response, which tells operators why the call has failed.
+#[derive(Clone)]
+pub struct FailureReason(pub(crate) String);
+
+impl FailureReason {
+    #[must_use]
+    pub fn of(extensions: &Extensions) -> Option<&str> {
+        extensions.get::<Self>().map(|reason| reason.0.as_str())
+    }
+}
+
 /// `field` is the part of the request that is at fault.
 pub fn error_response(status: StatusCode, error: &str, field: Option<&str>) -> Response {
     let code = error_code(status.as_u16());
-    (status, Json(ErrorBody { error, code, field })).into_response()
+    let reason = Extension(FailureReason(error.to_owned()));
+    (status, reason, Json(ErrorBody { error, code, field })).into_response()
 }
 
 /// The name of an HTTP error status in bodies and metrics.
@@ -64,5 +76,6 @@ pub async fn with_json_errors(response: Response) -> Response {
     let (json_head, json_body) = error_response(head.status, message, None).into_parts();
     head.headers.remove(CONTENT_LENGTH);
     head.headers.extend(json_head.headers);
+    head.extensions.extend(json_head.extensions);
     Response::from_parts(head, json_body)
 }

@@ -4,7 +4,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::failed_calls::{CallKind, FailedCallCounters, note_counted};
+use axum::http::Request;
+use common_server::failed_calls::{CallFailure, CallKind, FailedCallCounters, note_counted};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -12,10 +13,18 @@ fn counting_picks() -> (FailedCallCounters, Arc<Mutex<Vec<u16>>>) {
     let calls = FailedCallCounters::default();
     let statuses = Arc::<Mutex<Vec<u16>>>::default();
     let counted = Arc::clone(&statuses);
-    calls.register("/pick", CallKind::Pick, move |status, _| {
-        counted.lock().push(status)
+    calls.register("/pick", CallKind::Pick, move |call| {
+        counted.lock().push(call.status)
     });
     (calls, statuses)
+}
+
+fn request(path: &str) -> Request<()> {
+    Request::post(path).body(()).unwrap()
+}
+
+fn failure_in(status: &u16) -> Option<CallFailure> {
+    (*status >= 400).then(|| (*status, String::new()))
 }
 
 #[tokio::test]
@@ -33,7 +42,10 @@ async fn failed_call_is_counted_unless_its_own_handler_has_counted_it() {
             counted.into_iter().for_each(note_counted);
             status
         };
-        calls.watch(path, None).run(call, |status| *status).await;
+        calls
+            .watch(&request(path), None)
+            .run(call, failure_in)
+            .await;
     }
 
     assert_eq!(*statuses.lock(), [401, 500]);
@@ -46,8 +58,8 @@ async fn cancelled_call_counts_as_504_or_as_499_if_long_before_its_deadline() {
 
     for deadline in [None, Some(second), Some(2 * second)] {
         let call = calls
-            .watch("/pick", deadline)
-            .run(pending(), |status| *status);
+            .watch(&request("/pick"), deadline)
+            .run(pending(), failure_in);
         timeout(second, call).await.unwrap_err();
     }
 

@@ -8,11 +8,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use common_live::{LiveViewHub, ScorerChannel};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use common_server::failed_calls::PICKER_HEADER;
 use common_server::tls::TlsSettingNames;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::{Candidate, Document, Failure, FailureKind, v1};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -181,7 +183,11 @@ impl ScorerApi for GrpcScorer {
 
         let mut client =
             ScorerClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let answer = client.score(self.request(request, timeout)).await;
+        let mut request = self.request(request, timeout);
+        request
+            .metadata_mut()
+            .insert(PICKER_HEADER, MetadataValue::from_static("1"));
+        let answer = client.score(request).await;
         let response = answer.map_err(|status| self.failure(&status))?;
 
         self.not_connected.clear();

@@ -1,7 +1,8 @@
-//! When a query arrived, and how long its caller waits.
+//! When and from where a query arrived, and how long its caller waits.
 
 use std::time::Duration;
 
+use common_server::failed_calls::{CallOrigin, FailedCall};
 use http::HeaderMap;
 use proto_api::{Failure, FailureKind};
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ pub(crate) struct QueryArrival {
     /// Counts from `time`.
     pub(crate) timeout: Option<Duration>,
     pub(crate) patience: Patience,
+    pub(crate) origin: CallOrigin,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,11 +52,23 @@ impl Patience {
 }
 
 impl QueryArrival {
+    /// From this process.
     pub(crate) fn now(timeout: Option<Duration>) -> Self {
         Self {
             time: Instant::now(),
             timeout,
             patience: Patience::of_call(timeout),
+            origin: CallOrigin::OWN_PICKER,
+        }
+    }
+
+    /// The query's call, if it ends now with this failure.
+    pub(crate) fn failed(self, failure: &Failure) -> FailedCall<'_> {
+        FailedCall {
+            status: failure.kind.http_status(),
+            reason: &failure.message,
+            origin: self.origin,
+            elapsed: self.time.elapsed(),
         }
     }
 

@@ -2,7 +2,8 @@
 
 use std::task::{Context, Poll};
 
-use common_server::failed_calls::FailedCallCounters;
+use common_server::failed_calls::{CallFailure, FailedCallCounters};
+use common_server::http::FailureReason;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use proto_api::{Failure, FailureKind};
@@ -44,26 +45,27 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let timeout = headers::timeout_in(request.headers());
-        let call = self.calls.watch(request.uri().path(), timeout);
-        Box::pin(call.run(self.inner.call(request), |response| {
-            response.as_ref().map_or(500, http_status)
-        }))
+        let call = self.calls.watch(&request, timeout);
+        Box::pin(
+            call.run(self.inner.call(request), |response| match response {
+                Ok(response) => failure_in(response),
+                Err(_) => Some((500, "the call ended without a response".to_owned())),
+            }),
+        )
     }
 }
 
 /// A call that fails before its first message has its status in the headers.
-fn http_status(response: &Response<Body>) -> u16 {
-    if let Some(kind) = response.extensions().get::<FailureKind>() {
-        return kind.http_status();
-    }
-    let Some(status) = Status::from_header_map(response.headers()) else {
-        return 200;
-    };
+fn failure_in(response: &Response<Body>) -> Option<CallFailure> {
+    let status = Status::from_header_map(response.headers())?;
 
-    match status.code() {
-        Code::Ok => 200,
-        Code::Unauthenticated => 401,
-        Code::PermissionDenied => 403,
-        _ => Failure::from(&status).kind.http_status(),
-    }
+    let http_status = match (response.extensions().get::<FailureKind>(), status.code()) {
+        (Some(kind), _) => kind.http_status(),
+        (None, Code::Ok) => return None,
+        (None, Code::Unauthenticated) => 401,
+        (None, Code::PermissionDenied) => 403,
+        (None, _) => Failure::from(&status).kind.http_status(),
+    };
+    let reason = FailureReason::of(response.extensions()).unwrap_or_else(|| status.message());
+    Some((http_status, reason.to_owned()))
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use common_server::failed_calls::CallOrigin;
 use common_server::long_waits::LongWaitLimiter;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -38,6 +39,7 @@ pub(super) struct ScoreResponseStream {
     requests: Option<BoxStream<'static, Result<EncodedScoreRequest, Status>>>,
     /// Of each query.
     timeout: Option<Duration>,
+    origin: CallOrigin,
     read_ahead: VecDeque<ReadAheadRequest>,
     read_ahead_bytes: usize,
     /// Each query has a task, because this stream is not polled while its client reads nothing. A
@@ -63,11 +65,13 @@ impl ScoreResponseStream {
         scorer: Arc<Scorer>,
         requests: BoxStream<'static, Result<EncodedScoreRequest, Status>>,
         timeout: Option<Duration>,
+        origin: CallOrigin,
     ) -> Result<Self, Failure> {
         Ok(Self {
             _permit: scorer.open_stream()?,
             requests: Some(requests),
             timeout,
+            origin,
             read_ahead: VecDeque::new(),
             read_ahead_bytes: 0,
             running: JoinSet::new(),
@@ -100,10 +104,7 @@ impl ScoreResponseStream {
     /// Keeps a request until it can start.
     fn keep(&mut self, request: EncodedScoreRequest) {
         let admission = self.scorer.admission();
-        let arrival = QueryArrival {
-            patience: Patience::of_stream(self.timeout),
-            ..QueryArrival::now(self.timeout)
-        };
+        let arrival = self.arrival_now();
         let reservation = match arrival.patience {
             Patience::Impatient => admission.reserve_read_ahead(request.bytes()),
             Patience::Patient => None,
@@ -117,6 +118,14 @@ impl ScoreResponseStream {
         });
         if arrival.patience == Patience::Impatient && !self.has_room() {
             admission.note_read_ahead_full();
+        }
+    }
+
+    fn arrival_now(&self) -> QueryArrival {
+        QueryArrival {
+            patience: Patience::of_stream(self.timeout),
+            origin: self.origin,
+            ..QueryArrival::now(self.timeout)
         }
     }
 
@@ -165,7 +174,7 @@ impl ScoreResponseStream {
     }
 
     fn end_with_failure(&mut self, failure: Failure) {
-        count_failure(&self.scorer, &failure, QueryArrival::now(None));
+        count_failure(&self.scorer, &failure, self.arrival_now());
         self.end_with(failure.into());
     }
 
@@ -254,9 +263,9 @@ impl StreamQuery {
 }
 
 fn count_failure(scorer: &Scorer, failure: &Failure, arrival: QueryArrival) {
-    let status = failure.kind.http_status();
-    let elapsed = arrival.time.elapsed();
-    scorer.metrics().failed(Rpc::ScoreStream, status, elapsed);
+    scorer
+        .metrics()
+        .failed(Rpc::ScoreStream, arrival.failed(failure));
 }
 
 /// The request id to echo. An overlong id is truncated, so that its refusal stays short.

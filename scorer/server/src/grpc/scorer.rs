@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use common_server::failed_calls::CallOrigin;
 use futures::StreamExt;
 use proto_api::encoded::scorer_server::Scorer as ScorerRpc;
 use proto_api::{EncodedScoreRequest, EncodedScoreResponse, ScoreQuery};
@@ -35,13 +36,14 @@ impl ScorerRpc for GrpcService {
         requests: Request<Streaming<EncodedScoreRequest>>,
     ) -> Result<Response<ScoreResponseStream>, Status> {
         let timeout = header_timeout(requests.metadata().as_ref())?;
+        let origin = CallOrigin::of(requests.metadata().as_ref(), requests.extensions());
 
         // On shutdown no more requests are read, but those already read are answered.
         let stopped = self.stop.clone().cancelled_owned();
         let requests = requests.into_inner().take_until(stopped);
 
         let answers =
-            ScoreResponseStream::open(Arc::clone(&self.scorer), requests.boxed(), timeout)?;
+            ScoreResponseStream::open(Arc::clone(&self.scorer), requests.boxed(), timeout, origin)?;
         Ok(Response::new(answers))
     }
 }

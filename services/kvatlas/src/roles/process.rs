@@ -222,8 +222,11 @@ impl Process {
     pub(crate) fn new() -> Self {
         let draining = CancellationToken::new();
         let readiness = Readiness::until(&draining);
+        let metrics = Metrics::default();
+        metrics.register(|registry| readiness.register(registry));
+
         Self {
-            metrics: Metrics::default(),
+            metrics,
             failed_calls: FailedCallCounters::default(),
             counter: HistoryRecorder::start(),
             readiness,

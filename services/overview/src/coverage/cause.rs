@@ -15,6 +15,7 @@ pub(crate) const START_WITH_EVENTS: &str = "start engines with --kv-events-confi
 pub(super) enum MissingEventsCause {
     Down(EngineOutage),
     Unsupported,
+    WantsKey,
     NoModel,
     NoSocket,
     Unreported,
@@ -44,6 +45,7 @@ impl MissingEventsCause {
             EventSocketAvailability::Unknown => Self::Unknown,
             EventSocketAvailability::Absent => Self::NoSocket,
             EventSocketAvailability::Elsewhere => Self::OtherHost,
+            _ if reported.model.is_none() && reported.condition.wants_key => Self::WantsKey,
             _ if reported.model.is_none() => Self::NoModel,
             EventSocketAvailability::Unreported => Self::Unreported,
             EventSocketAvailability::Own => Self::NotConnected,
@@ -54,7 +56,7 @@ impl MissingEventsCause {
         let (seen, advice) = self.in_words(address);
         let (level, part) = match self {
             Self::Down(outage) => (outage.level, Part::Engines),
-            Self::NoModel => (Level::Warning, Part::Engines),
+            Self::WantsKey | Self::NoModel => (Level::Warning, Part::Engines),
             _ => (Level::Warning, Part::Events),
         };
 
@@ -75,10 +77,15 @@ impl MissingEventsCause {
                 "KVAtlas reads only those of vLLM and SGLang",
                 "remove the endpoint, or route to it with a gateway, which estimates its cache",
             ),
+            Self::WantsKey => (
+                "it answers /v1/models with 401, so KVAtlas lacks its API key or has a wrong one",
+                "save the engines' API key in a file, and start KVAtlas with --set \
+                 gateway.engine_key=FILE (in the chart, config.gateway.engine_key)",
+            ),
             Self::NoModel => (
                 "it gives the ingestor no model at /v1/models",
-                "check that this is the engine's HTTP port. If the engine has an API key, put it \
-                 into the file of epp.scrape.key_file",
+                "check that this is the engine's HTTP port, and that a proxy in front of it forwards \
+                 that path. If the engine has an API key, name its file in gateway.engine_key",
             ),
             Self::NoSocket => (
                 "it listens on no port for them, and has not connected to an ingestor",

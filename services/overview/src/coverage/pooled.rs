@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use indexer_ingest::{IngestReport, ReportedEngine};
+use indexer_ingest::{EventSocketAvailability, IngestReport, ReportedEngine};
 use router_admin::{EndpointListing, PoolListing};
 
-use crate::names::address_of;
+use crate::names::{address_of, cluster_of};
 
 pub(super) struct PooledEngine<'a> {
     /// `None` matches every cluster. Pickers name theirs only where addresses overlap.
@@ -39,6 +39,19 @@ impl PooledEngine<'_> {
     pub(super) fn model(&self) -> Option<&str> {
         let at_ingestor = self.at_ingestor.and_then(|engine| engine.model.as_deref());
         at_ingestor.or_else(|| Some(self.at_picker?.base_models.first()?))
+    }
+
+    pub(super) fn names_event_port(&self) -> bool {
+        self.at_ingestor
+            .is_some_and(|engine| engine.condition.event_socket == EventSocketAvailability::Own)
+    }
+
+    /// The addresses that its events may have. A topic may leave out the port, or have the name of its
+    /// host or pod.
+    pub(super) fn published_names(&self) -> [String; 3] {
+        let host = self.address.ip().to_canonical();
+        let address = SocketAddr::new(host, self.address.port());
+        [address.to_string(), host.to_string(), self.name()]
     }
 
     fn is_in_service(&self) -> bool {
@@ -116,8 +129,7 @@ impl<'a> EndpointSet<'a> {
 
     /// Takes `cluster/address#rank`.
     pub(super) fn insert_publisher(&mut self, publisher: &'a str) {
-        let (cluster, _) = publisher.split_once('/').unwrap_or_default();
-        self.insert(cluster, address_of(publisher));
+        self.insert(cluster_of(publisher), address_of(publisher));
     }
 
     /// In any cluster.
@@ -125,14 +137,10 @@ impl<'a> EndpointSet<'a> {
         self.clusters_by_address.contains_key(address)
     }
 
-    /// An engine's topic may leave out the port, or have the name of its host or pod.
     pub(super) fn contains(&self, engine: &PooledEngine<'_>) -> bool {
-        let has = |address: String| {
+        engine.published_names().iter().any(|address| {
             let clusters = self.clusters_by_address.get(address.as_str());
             clusters.is_some_and(|all| engine.cluster.is_none_or(|own| all.contains(own)))
-        };
-        has(engine.address.to_string())
-            || has(engine.address.ip().to_string())
-            || has(engine.name())
+        })
     }
 }

@@ -89,6 +89,59 @@ fn gateway_reports_missing_events_only_if_other_engines_send_some() {
 }
 
 #[test]
+fn engine_without_a_model_is_missing_from_an_empty_index_behind_a_picker() {
+    let pool = picker(&json!({"base_models": []}));
+    let seen_with = |condition: Value| {
+        let engine = json!({"model": null, "condition": condition});
+        seen(&EngineCoverage::of(
+            &[],
+            &[ingestor(&engine, &json!({}))],
+            Some(&pool),
+        ))
+    };
+
+    // SGLang's key also guards the route that names the event port.
+    for socket in ["own", "unreported"] {
+        let seen = seen_with(json!({"event_socket": socket, "wants_key": true}));
+        assert!(seen.contains("API key"), "{seen}");
+    }
+    assert!(seen_with(json!({"event_socket": "own"})).contains("no model"));
+    assert_eq!(seen_with(json!({"event_socket": "unreported"})), "");
+}
+
+#[test]
+fn publisher_has_departed_only_if_its_cluster_has_a_pool_without_it() {
+    let has_departed = |report: Value, pool: Option<PoolListing>, publisher: &str| {
+        Departures::of(&[ingestor(&json!({}), &report)], pool.as_ref()).contains(publisher)
+    };
+    let (unlisted, listed) = (format!("c/{HEARD}#0"), format!("c/{OTHER}#0"));
+    let without_pool = || {
+        with(
+            with_connections(0),
+            &json!({"cluster": null, "engines": []}),
+        )
+    };
+
+    assert!(has_departed(json!({}), None, &unlisted));
+    assert!(has_departed(json!({"engines": []}), None, &listed));
+    assert!(has_departed(
+        without_pool(),
+        Some(picker(&json!({}))),
+        &unlisted
+    ));
+    assert!(has_departed(
+        json!({}),
+        Some(picker(&json!({"drained": true}))),
+        &listed
+    ));
+
+    assert!(!has_departed(json!({}), None, &listed));
+    assert!(!has_departed(json!({}), None, "c/10.0.0.2#0"));
+    assert!(!has_departed(json!({}), None, &format!("other/{HEARD}#0")));
+    assert!(!has_departed(without_pool(), None, &unlisted));
+}
+
+#[test]
 fn coverage_skips_endpoints_that_need_no_events() {
     let missing = |changes: &Value| {
         let pool = picker(changes);

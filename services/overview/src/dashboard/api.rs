@@ -10,7 +10,7 @@ use axum::response::Json;
 use axum::routing::get;
 use axum::{Extension, Router};
 use common_server::access::Caller;
-use common_server::diagnosis::Diagnosis;
+use common_server::diagnosis::{Diagnosis, summarize};
 use futures::future::BoxFuture;
 use proto_api::Failure;
 use router_admin::{PoolLister, PoolListing};
@@ -106,6 +106,8 @@ impl ChartTimeRange {
 #[derive(Serialize)]
 struct OverviewAnswer {
     findings: Vec<Diagnosis>,
+    /// As `kvatlas doctor` prints them.
+    merged_findings: Vec<Diagnosis>,
     engines: Vec<ComponentStatus>,
     /// A picker is known, and the engines are those of pools. Otherwise they are the index's and the ingestors'.
     has_pool: bool,
@@ -282,9 +284,11 @@ async fn get_overview(
         peers: stats.peers.iter().map(PeerSummary::of).collect(),
     });
     let stores = overview.parts.store_nodes.list();
+    let findings = examine(&evidence);
 
     Ok(Json(OverviewAnswer {
-        findings: examine(&evidence),
+        merged_findings: summarize(&findings),
+        findings,
         under_way: fleet.requests(subject),
         engines: fleet.engines,
         has_pool: evidence.pool.is_some(),

@@ -4,7 +4,7 @@
 import { box, counted, hostOf, joined, percent, place, redraw, showFacts, toneOf } from './draw.js';
 import { enginePanels, showPanels, sourceNote } from './panels.js';
 import { ago, count, find, MEDIA, plain, some } from './table.js';
-import { alike, article, knowsRequests } from './trouble.js';
+import { article, knowsRequests } from './trouble.js';
 
 /**
  * @import { Fact } from './draw.js'
@@ -47,7 +47,7 @@ export function showEngine(overview) {
   // The topic of an engine's events may have its host without the port.
   const names = [address, hostOf(address), ...engines.map((engine) => engine.name)];
   const findings = overview.findings.filter((finding) => isAbout(finding, names));
-  redraw(find('#engine .findings'), ...alike(findings).map(article));
+  redraw(find('#engine .findings'), ...findings.map(article));
 
   redraw(find('#engine .source'), sourceNote(overview));
   showPanels(find('#engine .panels'), overview, enginePanels(overview));

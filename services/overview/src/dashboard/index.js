@@ -3,11 +3,11 @@
 
 import { counted, duration, percent, place, short } from './draw.js';
 import { ratio, within } from './panels.js';
-import { FAILING } from './trouble.js';
+import { failedCalls, FAILING } from './trouble.js';
 
 /**
  * @import { Overview } from './overview.js'
- * @typedef {{seconds: number, calls: number, failed: number, refused?: number, rejected: number, prompt_tokens: number, matched_tokens: number,
+ * @typedef {{seconds: number, calls: number, failed: number, refused?: number, rejected: number, rejected_unexpectedly?: number, prompt_tokens: number, matched_tokens: number,
  *   p50_seconds: number | null, p99_seconds: number | null, messages: number, age_ms: number | null,
  *   blocks: number | null, engines: number | null}} IndexSpan
  * @typedef {import('./panels.js').Series<IndexSpan>} IndexSeries
@@ -46,16 +46,16 @@ function callsPanel({ total }) {
 /** @param {IndexSeries} series @returns {IndexPanel} */
 function errorsPanel({ now, total }) {
   const refused = total.refused ? `, ${short(total.refused)} of them by overload` : '';
-  const invalid = total.rejected ? `, and ${short(total.rejected)} invalid or denied` : '';
-  const isFailing = (ratio(now.failed, now.calls) ?? 0) >= FAILING;
+  const invalid = total.rejected_unexpectedly ? `, ${short(total.rejected_unexpectedly)} of them invalid or denied` : '';
+  const isFailing = (ratio(failedCalls(now), now.calls) ?? 0) >= FAILING;
 
   return {
     name: 'Failed calls',
-    lines: [(span) => ratio(span.failed, span.calls), (span) => (total.rejected ? ratio(span.rejected, span.calls) : undefined)],
+    lines: [(span) => ratio(failedCalls(span), span.calls)],
     unit: percent, least: 0.02,
-    note: `${short(total.failed)} ${within(total)}${refused}${invalid}`,
-    hint: 'A scorer was overloaded, late or not ready, or could not verify a token. Add scorers against overload. Invalid and denied calls (dashed), such as for an unknown model or with an expired token, would fail at any scorer.',
-    tone: `errors ${isFailing ? 'bad' : total.failed ? 'past' : 'idle'}`,
+    note: `${short(failedCalls(total))} ${within(total)}${refused}${invalid}`,
+    hint: 'A scorer was overloaded, late or not ready. Or the call was invalid or denied, such as for an unknown model or with a revoked token. Pickers ask about every request, so their invalid calls do not count.',
+    tone: `errors ${isFailing ? 'bad' : failedCalls(total) ? 'past' : 'idle'}`,
   };
 }
 

@@ -6,10 +6,11 @@ import { count, find, plain, some } from './table.js';
 
 /**
  * @import { Overview, Finding } from './overview.js'
+ * @import { IndexSpan } from './index.js'
  * @import { Tone } from './draw.js'
  */
 
-/** Kinds of findings that are shown before the rest is folded away. */
+/** Findings that are shown before the rest is folded away. */
 const SHOWN = 3;
 
 /** A smaller share of failed requests is no trouble of the fleet. */
@@ -68,16 +69,21 @@ function storeChecks({ stores }) {
   });
 }
 
-/** Pickers route without a failed call's answer, so such calls are errors only for other callers. @param {Overview} overview @returns {Check} */
+/** The calls that got no answer, except those of pickers that any scorer would reject. @param {Partial<IndexSpan>} span */
+export const failedCalls = ({ failed = 0, rejected_unexpectedly: rejected = 0 }) => failed + rejected;
+
+/** Pickers route without a failed call's answer, so the scorers' own failures are errors only for other callers. @param {Overview} overview @returns {Check} */
 function scoreCheck({ index, source }) {
-  const { failed = 0, refused = 0, calls = 0 } = index?.history?.now ?? {};
+  /** @type {Partial<IndexSpan>} */
+  const span = index?.history?.now ?? {};
+  const { refused = 0, rejected_unexpectedly: rejected = 0, calls = 0 } = span;
   const refusing = refused / Math.max(1, calls);
-  if (refusing >= FAILING && 2 * refused >= failed) {
+  if (refusing >= FAILING && 2 * refused >= failedCalls(span)) {
     return [true, source === 'decisions' ? 'warn' : 'bad', `Overloaded scorers refuse ${percent(refusing)} of Score calls`];
   }
 
-  const failing = failed / Math.max(1, calls);
-  return [source !== 'decisions' && failing >= FAILING, 'bad', `${percent(failing)} of Score calls fail`];
+  const failing = (source === 'decisions' ? rejected : failedCalls(span)) / Math.max(1, calls);
+  return [failing >= FAILING, 'bad', `${percent(failing)} of Score calls fail`];
 }
 
 /** @param {Overview} overview */
@@ -111,7 +117,8 @@ export function showTrouble(overview) {
   showScope(overview);
   showLearning(overview);
   showHint(overview);
-  const { findings, now, peers } = overview;
+  // A scorer of 0.4.0 does not merge its findings.
+  const { merged_findings: findings = overview.findings, now, peers } = overview;
   const { up, all } = enginesOf(overview);
   const drained = overview.engines.length - all;
   const peersAway = peers.filter((peer) => toneOf(peer.state) !== 'good').map((peer) => `${peer.name} is ${peer.state}`);
@@ -124,38 +131,38 @@ export function showTrouble(overview) {
   const failing = place().view === 'engine' ? 0 : Math.min(1, now.failed / Math.max(1, now.requests));
   const isServed = (/** @type {string} */ model) => enginesOf(overview, model).up > 0;
   const unserved = [...new Set(overview.engines.flatMap((it) => (/^(up|indexed|draining)$/.test(it.state) ? [] : it.models)))].filter((it) => !isServed(it));
+  const engineCount = `${count(up)} of ${counted(all, 'engine')}`;
+  const someEngines = overview.has_pool ? `${engineCount} up` : `The index follows ${engineCount}`;
+  // Causes come before their symptoms, as among the findings.
   /** @type {Check[]} */
   const checks = [
+    ...storeChecks(overview),
+    ...clusterChecks(overview),
     [all === 0 && peers.length === 0 && !overview.awaits_candidates, overview.has_pool ? 'bad' : 'warn', `No engine is ${overview.has_pool || overview.index ? verb : 'known here'}`],
-    [up < all, up ? 'warn' : 'bad', `${count(up)} of ${counted(all, 'engine')} ${verb}${drained ? `, and ${count(drained)} more draining` : ''}`],
-    [overview.has_pool && missing, 'warn', `The index lacks ${count(missing)} of ${counted(all, 'engine')}`],
+    [up < all, up ? 'warn' : 'bad', `${someEngines}${drained ? `, and ${count(drained)} more draining` : ''}`],
     [up && unserved.length, 'bad', `No engine of ${some(unserved)} is ${verb}`],
-    [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
     [peersAway.length, all || peersUp ? 'warn' : 'bad', `${peersUp} of ${counted(peers.length, 'peer')} up: ${some(peersAway)}`],
     [incomplete.length, 'warn', `Matches may be missing at ${some(incomplete)}`],
-    ...storeChecks(overview),
-    scoreCheck(overview),
+    [overview.has_pool && missing, 'warn', `The index lacks ${count(missing)} of ${counted(all, 'engine')}`],
     ...overloadChecks(overview),
-    ...clusterChecks(overview),
+    scoreCheck(overview),
+    [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
   ];
-  const troubles = checks.filter(([holds]) => holds).sort(([, a], [, b]) => Number(b === 'bad') - Number(a === 'bad'));
+  const troubles = checks.filter(([holds]) => holds);
   const errors = findings.filter((finding) => finding.level === 'error');
   const isBad = errors.length > 0 || troubles.some(([, tone]) => tone === 'bad');
   const tone = isBad ? 'bad' : troubles.length || findings.length ? 'warn' : 'good';
-  const kinds = alike(findings);
   const withoutEngines = overview.awaits_candidates ? 'Ready for the first Pick call' : `${counted(peersUp, 'peer')} up`;
   const working = all ? `${all === 1 ? 'The engine is' : `All ${count(all)} engines are`} ${verb}` : withoutEngines;
   const fine = drained && all ? `${counted(all, 'engine')} ${verb}, ${count(drained)} draining` : working;
-  const said = troubles.length ? troubles.map(([, , text]) => text) : [kinds.length ? `Trouble with ${some([kinds[0][0].subject])}` : fine];
+  const said = troubles.length ? troubles.map(([, , text]) => text) : [findings.length ? `Trouble with ${some([findings[0].subject])}` : fine];
   const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether the engines work, and none reports to this process.';
-  const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (kinds.length ? `${fine}.` : calm);
+  const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (findings.length ? `${fine}.` : calm);
   showVerdict(tone, said.join('. '), aside);
-  // Warnings are often the consequences of an error.
-  const shown = Math.min(SHOWN, kinds.filter(([first]) => first.level === kinds[0][0].level).length);
-  redraw(find('#findings'), ...kinds.slice(0, shown).map(article));
-  find('#more').hidden = kinds.length === shown;
-  redraw(find('#more summary'), counted(kinds.length - shown, 'more finding'));
-  redraw(find('#more div'), ...kinds.slice(shown, 200).map(article));
+  redraw(find('#findings'), ...findings.slice(0, SHOWN).map(article));
+  find('#more').hidden = findings.length <= SHOWN;
+  redraw(find('#more summary'), counted(findings.length - SHOWN, 'more finding'));
+  redraw(find('#more div'), ...findings.slice(SHOWN, 200).map(article));
 }
 
 /** Also in the head of every view, and in the browser's tab. @param {Tone} tone @param {string} text @param {Node | string | false} aside */
@@ -170,24 +177,13 @@ export function showVerdict(tone, text, aside) {
   if (element.getAttribute('href') !== icon) element.setAttribute('href', icon);
 }
 
-/** Many engines often have the same finding. Errors come first. @param {Finding[]} findings */
-export function alike(findings) {
-  /** @type {Map<string, Finding[]>} */
-  const kinds = new Map();
-  for (const finding of findings) {
-    const kind = `${finding.level} ${finding.advice}`;
-    kinds.set(kind, kinds.get(kind) ?? []).get(kind)?.push(finding);
-  }
-  return [...kinds.values()].sort(([a], [b]) => Number(b.level === 'error') - Number(a.level === 'error'));
-}
-
-/** @param {Finding[]} findings */
-export function article(findings) {
-  const [{ level, seen, expected, advice }] = findings;
-  const subjects = findings.map((one) => (one.seen === seen ? one.subject : `${one.subject} (${one.seen})`).replace(/^(endpoint |default\/)/, ''));
-  const right = findings.every((one) => one.expected === expected) ? ` · expected: ${plain(expected, 500)}` : '';
-  const text = (/** @type {string} */ name, /** @type {string} */ value) => box('p', '', box('span', 'faint', `${name} `), plain(value, 1_000));
+/** @param {Finding} finding */
+export function article({ level, subject, seen, expected, advice }) {
+  const names = subject.replace(/(^|, )(endpoint |default\/)/g, '$1');
   return box('article', '',
     box('span', `state ${level === 'error' ? 'bad' : 'warn'}`, level),
-    box('div', '', box('h3', '', plain(seen, 700)), box('p', '', some(subjects), box('span', 'faint', right)), text('Fix:', advice)));
+    box('div', '',
+      box('h3', '', plain(seen, 700)),
+      box('p', '', plain(names, 500), box('span', 'faint', ` · expected: ${plain(expected, 500)}`)),
+      box('p', '', box('span', 'faint', 'Fix: '), plain(advice, 1_000))));
 }

@@ -1,15 +1,13 @@
 //! Checks of the ingestors' reports.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::IngestReport;
-use router_admin::PoolListing;
 
 use super::publisher_context::PublisherDiagnosticEvidence;
-use crate::names::address_of;
+use crate::coverage::Departures;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
 const EXPLAINS_TRUST: [&str; 5] = [
@@ -74,7 +72,7 @@ pub(super) fn publisher_context(
 /// The ingestors' findings, and the publishers that are connected to none of them.
 pub(super) fn diagnose(
     reports: &[Arc<IngestReport>],
-    pool: Option<&PoolListing>,
+    departures: &Departures,
     is_index_known: bool,
 ) -> Vec<Diagnosis> {
     let mut found = Vec::new();
@@ -108,9 +106,8 @@ pub(super) fn diagnose(
     }
 
     let context = publisher_context(reports, false);
-    let removed = removed_publishers(reports, pool);
-    for &publisher in context.disconnected.difference(&removed) {
-        if !context.may_be_idle(publisher) {
+    for &publisher in &context.disconnected {
+        if !context.may_be_idle(publisher) && !departures.contains(publisher) {
             found.push(Diagnosis {
                 level: Level::Warning,
                 part: Part::Events,
@@ -126,39 +123,14 @@ pub(super) fn diagnose(
     found
 }
 
-/// The publishers whose engines have left the pools of all ingestors and pickers. An ingestor closes
-/// such a connection itself, and the entries expire after `ingest.forget_after`.
-fn removed_publishers<'a>(
-    reports: &'a [Arc<IngestReport>],
-    pool: Option<&PoolListing>,
-) -> BTreeSet<&'a str> {
-    let as_published = |address: SocketAddr| {
-        SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
-    };
-
-    let mut listed = BTreeSet::new();
-    for engine in reports.iter().flat_map(|report| &report.engines) {
-        listed.insert(as_published(engine.address));
-    }
-    for endpoint in pool.iter().flat_map(|pool| &pool.endpoints) {
-        listed.insert(as_published(endpoint.address));
-    }
-
-    reports
-        .iter()
-        .flat_map(|report| &report.publishers)
-        .filter(|reported| reported.is_pooled)
-        .map(|reported| reported.publisher.as_str())
-        .filter(|publisher| !listed.contains(address_of(publisher)))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use indexer_ingest::{ReportedEngine, ReportedFinding, ReportedPublisher};
+    use router_admin::PoolListing;
     use serde_json::json;
 
     use super::*;
+    use crate::names::address_of;
 
     fn report(publishers: &[(&str, usize)]) -> IngestReport {
         let publishers = publishers
@@ -195,8 +167,8 @@ mod tests {
         });
         let reports = reports.map(Arc::new);
 
-        assert_eq!(diagnose(&reports, None, false).len(), 1);
-        assert_eq!(diagnose(&reports, None, true), []);
+        assert_eq!(diagnose(&reports, &Departures::default(), false).len(), 1);
+        assert_eq!(diagnose(&reports, &Departures::default(), true), []);
         assert_eq!(
             publisher_context(&reports, false).with_losses,
             BTreeSet::from(["a"])
@@ -210,9 +182,6 @@ mod tests {
         let removed = "c/10.0.0.3:8000#0";
 
         let mut report = report(&[(followed, 0), (routed, 0), (removed, 0)]);
-        for publisher in &mut report.publishers {
-            publisher.is_pooled = true;
-        }
         report.engines.push(ReportedEngine {
             address: address_of(followed).parse().unwrap(),
             can_publish: true,
@@ -225,7 +194,8 @@ mod tests {
         let pool = json!({"endpoints": [endpoint], "troubles": []});
         let pool: PoolListing = serde_json::from_value(pool).unwrap();
 
-        let found = diagnose(&[Arc::new(report)], Some(&pool), true);
+        let reports = [Arc::new(report)];
+        let found = diagnose(&reports, &Departures::of(&reports, Some(&pool)), true);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
         assert_eq!(subjects, [followed, routed]);
     }
@@ -233,7 +203,7 @@ mod tests {
     #[test]
     fn publisher_is_reported_disconnected_only_if_no_ingestor_has_a_connection() {
         let reports = [report(&[("a", 0), ("b", 0)]), report(&[("a", 1)])];
-        let found = diagnose(&reports.map(Arc::new), None, false);
+        let found = diagnose(&reports.map(Arc::new), &Departures::default(), false);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject[..]).collect();
         assert_eq!(subjects, ["b"]);
     }

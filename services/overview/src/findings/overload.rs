@@ -106,6 +106,7 @@ impl RefusalWindow {
 
 #[cfg(test)]
 mod tests {
+    use common_server::failed_calls::CallOrigin;
     use proto_api::FailureKind;
     use router_decision::DecisionMode;
 
@@ -114,7 +115,7 @@ mod tests {
     fn totals(calls: u64, failures: u64, kind: FailureKind) -> QueryTotals {
         let mut totals = QueryTotals::default();
         for _ in 0..failures {
-            totals.count_failure(kind.http_status());
+            totals.count_failure(kind.http_status(), CallOrigin::OWN_PICKER);
         }
         totals.calls = calls;
         totals

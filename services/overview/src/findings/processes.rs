@@ -69,7 +69,7 @@ fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnos
     }
 
     Some(Diagnosis {
-        level: Level::Warning,
+        level: Level::Error,
         part: Part::Processes,
         subject: "ingestors".to_owned(),
         seen: "no ingestor reports to the scorers".to_owned(),

@@ -17,6 +17,8 @@ pub(super) struct PublisherDiagnosticEvidence<'a> {
     pub(super) connected: BTreeSet<&'a str>,
     /// Publishers that were connected to an ingestor, and are to none.
     pub(super) disconnected: BTreeSet<&'a str>,
+    /// Publishers that their cluster's pool does not list, and that may therefore fall silent.
+    pub(super) departed: BTreeSet<String>,
     /// Publishers whose replay socket an ingestor knows.
     pub(super) with_replay: BTreeSet<&'a str>,
     /// Publishers with messages that an ingestor could not recover.
@@ -41,6 +43,10 @@ impl PublisherDiagnosticEvidence<'_> {
     /// Whether the scorer has lost the store of this cluster.
     pub(super) fn is_stale(&self, cluster: &str) -> bool {
         self.is_scorer_stale && !self.live_stores.contains(cluster)
+    }
+
+    pub(super) fn has_stopped_as_planned(&self, publisher: &str) -> bool {
+        self.departed.contains(publisher) && !self.connected.contains(publisher)
     }
 
     /// Whether a silent connection comes from the host of this publisher or address. An engine

@@ -27,6 +27,7 @@ pub(super) fn endpoints(
 
     let mut unexplained = heard.clone();
     let mut found = renamed::extract(&mut unexplained);
+    unexplained.retain(|endpoint| !context.has_stopped_as_planned(&publisher_name(endpoint)));
     found.extend(trust::diagnose(&unexplained, context));
     found.extend(slow_ingestion(&heard, now_s, context));
     for endpoint in unexplained.iter().filter(|endpoint| !endpoint.behind) {

@@ -142,6 +142,7 @@ fn pool_engines(
         if let Some(engine) = monitored.get(&pooled.address) {
             pooled.earlier_run_seen_at = engine.earlier_run_seen_at();
             pooled.condition.is_draining = engine.state() == EngineState::Draining;
+            pooled.condition.wants_key = engine.wants_key();
             pooled.condition.outage = outage(engine);
         }
         pooled

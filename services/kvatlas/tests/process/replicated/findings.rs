@@ -102,12 +102,12 @@ fn findings_name_engines_without_kv_events_and_unreachable_scorers() {
     }
 
     let browser = Browser::open(&url);
-    browser.shows("#verdict", "1 of 3 engines in the index");
+    browser.shows("#verdict", "The index follows 1 of 3 engines");
 
     let mut second = engine(&[&ingestor], &mute, &[]);
     second.publish(1);
     await_missing(1);
-    browser.shows("#verdict", "2 of 3 engines in the index");
+    browser.shows("#verdict", "The index follows 2 of 3 engines");
 }
 
 #[test]

@@ -1,0 +1,76 @@
+//! Tells the engines that were taken out of service from those that are lost.
+//!
+//! The index keeps an engine until `ingest.forget_after` has passed. Where a pool says which engines
+//! should run, the silence of any other is a planned change. It does not matter how that engine was
+//! connected, or which ingestor had it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use indexer_ingest::IngestReport;
+use proto_api::Candidate;
+use router_admin::PoolListing;
+
+use super::pooled::pooled_engines;
+use crate::names::{address_of, cluster_of};
+
+#[derive(Debug, Default)]
+pub(crate) struct Departures {
+    clusters_with_pool: BTreeSet<String>,
+    /// The cluster, if it is known, and each address that the engine's events may have.
+    in_service: BTreeSet<(Option<String>, String)>,
+}
+
+impl Departures {
+    pub(crate) fn of(reports: &[Arc<IngestReport>], pool: Option<&PoolListing>) -> Self {
+        let mut in_service = BTreeSet::new();
+        for engine in pooled_engines(reports, pool) {
+            for address in engine.published_names() {
+                in_service.insert((engine.cluster.map(str::to_owned), address));
+            }
+        }
+
+        Self {
+            clusters_with_pool: clusters_with_pool(reports, pool),
+            in_service,
+        }
+    }
+
+    /// Whether the cluster of `cluster/address#rank` has a pool, in which that engine is not in service.
+    pub(crate) fn contains(&self, publisher: &str) -> bool {
+        let cluster = cluster_of(publisher);
+        let is_in_service = |cluster: Option<&str>| {
+            let engine = (cluster.map(str::to_owned), address_of(publisher).to_owned());
+            self.in_service.contains(&engine)
+        };
+
+        self.clusters_with_pool.contains(cluster)
+            && !is_in_service(Some(cluster))
+            && !is_in_service(None)
+    }
+}
+
+/// An ingestor with a pool names its cluster. The cluster of a picker is that of its engines' events.
+fn clusters_with_pool(
+    reports: &[Arc<IngestReport>],
+    pool: Option<&PoolListing>,
+) -> BTreeSet<String> {
+    let routed = pool.iter().flat_map(|pool| &pool.endpoints);
+    let routed_hosts: BTreeSet<IpAddr> = routed.map(|endpoint| endpoint.address.ip()).collect();
+    let is_routed = |publisher: &str| {
+        let host = Candidate::host_of(address_of(publisher)).parse();
+        host.is_ok_and(|host| routed_hosts.contains(&host))
+    };
+
+    let mut clusters = BTreeSet::new();
+    for report in reports {
+        clusters.extend(report.cluster.as_deref());
+        for reported in &report.publishers {
+            if reported.is_pooled || is_routed(&reported.publisher) {
+                clusters.insert(cluster_of(&reported.publisher));
+            }
+        }
+    }
+    clusters.into_iter().map(str::to_owned).collect()
+}

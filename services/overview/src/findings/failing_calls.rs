@@ -1,0 +1,203 @@
+//! The finding about `Score` calls that keep failing, for any reason but overload.
+//!
+//! A scheduler that gets no answer routes by load, so nobody else may notice.
+
+use std::collections::VecDeque;
+
+use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use scorer_analytics::history::SAMPLE_S;
+use scorer_server::{LastFailure, QueryTotals};
+
+/// The chart's alerts have the same threshold.
+const FAILING_SHARE_MAX: f64 = 0.05;
+
+/// Samples without calls are not kept, so that a caller with little traffic is noticed too.
+const SAMPLES: usize = 6;
+
+/// Failures in fewer samples are a mistyped command, or a scorer's start.
+const FAILING_SAMPLES_MIN: usize = 4;
+
+/// The finding ends when nobody has called for this long.
+const IDLE_S_MAX: u64 = 60;
+
+/// Keeps this scorer's finding current.
+#[derive(Default)]
+pub(crate) struct FailingCallsCheck {
+    previous: QueryTotals,
+    /// What the totals have gained in each sample, oldest first.
+    samples: VecDeque<QueryTotals>,
+    idle_s: u64,
+    found: Diagnoses,
+}
+
+impl FailingCallsCheck {
+    /// Is called every [`SAMPLE_S`] seconds.
+    pub(crate) fn note(&mut self, totals: QueryTotals, last: Option<LastFailure>) {
+        self.add_sample(totals);
+        let finding = last.and_then(|last| self.diagnose(&last));
+        self.found.set(Vec::from_iter(finding));
+    }
+
+    fn add_sample(&mut self, totals: QueryTotals) {
+        let gained = totals.since(&self.previous);
+        self.previous = totals;
+
+        if gained.calls == 0 {
+            self.idle_s += SAMPLE_S;
+            if self.idle_s > IDLE_S_MAX {
+                self.samples.clear();
+            }
+            return;
+        }
+
+        self.idle_s = 0;
+        if self.samples.len() == SAMPLES {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(gained);
+    }
+
+    fn diagnose(&self, last: &LastFailure) -> Option<Diagnosis> {
+        let failing_samples = self.samples.iter().filter(|sample| sample.faults() > 0);
+        let calls: u64 = self.samples.iter().map(|sample| sample.calls).sum();
+        let faults: u64 = self.samples.iter().map(QueryTotals::faults).sum();
+
+        let share = faults as f64 / calls.max(1) as f64;
+        if failing_samples.count() < FAILING_SAMPLES_MIN || share <= FAILING_SHARE_MAX {
+            return None;
+        }
+
+        let caller = match last.caller {
+            Some(address) => address.to_string(),
+            None => "this process's picker".to_owned(),
+        };
+        Some(Diagnosis {
+            level: if faults == calls {
+                Level::Error
+            } else {
+                Level::Warning
+            },
+            part: Part::Calls,
+            subject: "Score calls".to_owned(),
+            seen: format!(
+                "{:.0} % of the calls fail. The last came from {caller}, and ended with {}",
+                100.0 * share,
+                last.reason
+            ),
+            expected: "an answer to every call".to_owned(),
+            advice: advice_for(last.status).to_owned(),
+        })
+    }
+}
+
+fn advice_for(status: u16) -> &'static str {
+    match status {
+        401 | 403 => {
+            "if that caller is yours, give it a valid token, or list it in access.clients with the \
+             `ask` permission. The scorers' logs name each refused caller"
+        }
+        404 => {
+            "correct the model's name in that caller. If the name is right, add it to the model's \
+             aliases in models, or start an engine that serves it"
+        }
+        409 => "give the scorers what the reason names, or change that caller's request",
+        504 => "give the scorers more CPU, add scorers, or raise that caller's deadline",
+        500.. => "see the scorer's log",
+        _ => "correct that caller's request; see docs/reference/api/score.md",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use common_server::failed_calls::CallOrigin;
+
+    use super::*;
+
+    const SCHEDULER: CallOrigin = CallOrigin {
+        address: None,
+        is_picker: false,
+    };
+
+    /// Adds a sample with so many answers and failures, and returns the finding.
+    fn sample(
+        check: &mut FailingCallsCheck,
+        answers: u32,
+        failures: &[(u16, CallOrigin)],
+    ) -> Option<Diagnosis> {
+        let mut totals = check.previous.clone();
+        for _ in 0..answers {
+            totals.count_answer(1, 0, Duration::ZERO);
+        }
+        for (status, origin) in failures {
+            totals.count_failure(*status, *origin);
+        }
+        check.add_sample(totals);
+
+        check.diagnose(&LastFailure {
+            status: 404,
+            reason: "not_found: no model org/other".to_owned(),
+            caller: Some([10, 0, 0, 7].into()),
+        })
+    }
+
+    fn level_after_a_minute(answers: u32, failure: (u16, CallOrigin)) -> Option<Level> {
+        let mut check = FailingCallsCheck::default();
+        let found = (0..60 / SAMPLE_S).map(|_| sample(&mut check, answers, &[failure; 10]));
+        Some(Vec::from_iter(found).pop()??.level)
+    }
+
+    #[test]
+    fn failing_calls_are_an_error_only_without_any_answer() {
+        assert_eq!(
+            level_after_a_minute(0, (404, SCHEDULER)),
+            Some(Level::Error)
+        );
+        assert_eq!(
+            level_after_a_minute(0, (503, SCHEDULER)),
+            Some(Level::Error)
+        );
+        assert_eq!(
+            level_after_a_minute(1, (401, SCHEDULER)),
+            Some(Level::Warning)
+        );
+        assert_eq!(level_after_a_minute(1_000, (401, SCHEDULER)), None);
+    }
+
+    #[test]
+    fn overload_and_unknown_models_of_pickers_are_no_failing_calls() {
+        let picker = CallOrigin::OWN_PICKER;
+
+        assert_eq!(level_after_a_minute(0, (429, SCHEDULER)), None);
+        assert_eq!(level_after_a_minute(0, (404, picker)), None);
+        assert_eq!(level_after_a_minute(0, (401, picker)), Some(Level::Error));
+    }
+
+    #[test]
+    fn burst_of_failing_calls_is_no_finding() {
+        let mut check = FailingCallsCheck::default();
+
+        assert_eq!(sample(&mut check, 0, &[(400, SCHEDULER); 1_000]), None);
+    }
+
+    #[test]
+    fn rare_failing_calls_are_a_finding_until_they_succeed_or_cease() {
+        for (answers, samples_to_end) in [(1, 3), (0, IDLE_S_MAX / SAMPLE_S + 1)] {
+            let mut check = FailingCallsCheck::default();
+            let mut finding = None;
+            for _ in 0..SAMPLES {
+                sample(&mut check, 0, &[]);
+                finding = sample(&mut check, 0, &[(404, SCHEDULER)]);
+            }
+
+            let seen = finding.unwrap().seen;
+            assert!(
+                seen.contains("from 10.0.0.7") && seen.ends_with("org/other"),
+                "{seen}"
+            );
+            let ended_after = (1..100).find(|_| sample(&mut check, answers, &[]).is_none());
+            assert_eq!(ended_after, Some(samples_to_end));
+        }
+    }
+}
