@@ -9,23 +9,46 @@
 #   fuzz                     each fuzz target for KVATLAS_FUZZ_SECONDS (default 600); needs cargo-fuzz
 #   oldest-rust              checks all targets and runs ./test.sh --quick with the oldest supported Rust,
 #                            which it installs with rustup
+#   mixed, store-outage,     that scenario of the failure suite on Raft and Redis, for KVATLAS_MINUTES
+#   lasting-fault
+#   other-failures           the other scenarios that ./test.sh leaves out, in turn, for KVATLAS_MINUTES
+#   upgrade                  rolling upgrades and rollbacks, for KVATLAS_MINUTES, from the git revision
+#                            KVATLAS_PREVIOUS_RELEASE (default: the last release's tag)
+#   clients                  the client suite, once
 #
 # Without arguments, all parts run. A part that fails does not stop the others.
 # KVATLAS_FIRST_SEED sets the first seed, to repeat another day's run.
+# KVATLAS_CHAOS_RUNNER is a command that starts the failure suite with the right to mount and to create
+# cgroups, such as sudo. A scenario that the machine cannot run is skipped, or fails with CI=true.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 all_parts=(raft ingestors learning paths properties fuzz oldest-rust)
+all_parts+=(mixed store-outage lasting-fault other-failures upgrade clients)
 fuzz_crates=(indexer/ingest/fuzz scorer/prompt/fuzz)
 seeds_per_day=100000
+
+# Each is SCENARIO/BACKEND.
+other_failures=(
+  {api-server,clock-jump,cpu-limit,lagging-scorer,late-dns,overload,slow-process,store-full}/{raft,redis}
+  {disk-full,new-certificates,reused-addresses,slow-disks}/raft
+  {churn,disk-full}/standalone
+  store-lost/{redis,redis-everysec}
+  planned-failover/{redis-sentinel,redis-cluster}
+)
+chaos_skipped_status=77
 
 day=$(($(date +%s) / 86400))
 first_seed="${KVATLAS_FIRST_SEED:-$((day * seeds_per_day))}"
 export KVATLAS_MINUTES="${KVATLAS_MINUTES:-60}"
 fuzz_seconds="${KVATLAS_FUZZ_SECONDS:-600}"
 target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
+is_ci="${CI:-}"
+read -ra chaos_runner <<<"${KVATLAS_CHAOS_RUNNER:-}"
+previous_target="$target/nightly/previous-target"
 
 failed=()
+skipped=()
 
 refuse() {
   echo "$0: $*" >&2
@@ -93,6 +116,65 @@ try_oldest_rust() (
     ./test.sh --quick
 )
 
+# Arguments: SCENARIO/BACKEND, and the seed. The logs of a violation stay in target/nightly/failures.
+play_failure() {
+  local command=("$target/release/loadtest-chaos" "${1%/*}" --backend "${1#*/}" --seed "$2")
+  [ "${1%/*}" != upgrade ] || command+=(--other-release "$previous_target/release/kvatlas")
+
+  echo "=== ${command[*]}"
+  "${chaos_runner[@]}" env TMPDIR="$target/nightly/failures" "${command[@]}"
+}
+
+# Plays the arguments in turn, with a new seed for each round. A scenario that fails or is skipped gets no
+# further round. The first scenario depends on the day, so that short runs do not all leave out the same ones.
+play_failures() {
+  cargo build --locked --release -p kvatlas -p loadtest-chaos || return
+  mkdir -p "$target/nightly/failures"
+
+  local first=$((first_seed / seeds_per_day % $#))
+  local round=("${@:first+1}" "${@:1:first}") passed scenario status
+  local seed=$first_seed end=$((SECONDS + 60 * KVATLAS_MINUTES))
+
+  while [ "${#round[@]}" -gt 0 ]; do
+    passed=()
+    for scenario in "${round[@]}"; do
+      ((SECONDS < end)) || return 0
+
+      status=0
+      play_failure "$scenario" "$seed" || status=$?
+      if [ "$status" -eq 0 ]; then
+        passed+=("$scenario")
+      elif [ "$status" -eq "$chaos_skipped_status" ] && [ "$is_ci" != true ]; then
+        skipped+=("$scenario")
+      else
+        failed+=("$scenario/$seed")
+      fi
+    done
+    round=("${passed[@]}")
+    seed=$((seed + 1))
+  done
+}
+
+build_previous_release() {
+  local source="$target/nightly/previous-source" revision="${KVATLAS_PREVIOUS_RELEASE:-}"
+  if [ -z "$revision" ] && ! revision="$(git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^)"; then
+    echo "no tag of a release found; run git fetch --tags, or set KVATLAS_PREVIOUS_RELEASE to a commit" >&2
+    return 1
+  fi
+
+  # With the times of an older commit, cargo would take the files for unchanged.
+  rm -rf "$source" && mkdir "$source" &&
+    git archive "$revision" | tar -x --touch -C "$source" &&
+    (cd "$source" && cargo build --locked --release -p kvatlas --target-dir "$previous_target")
+}
+
+try_clients() {
+  ./test.sh --prepare &&
+    cargo build --locked -p kvatlas -p loadtest-engines &&
+    "$target/peers/bin/python" loadtest/clients \
+      --kvatlas "$target/debug/kvatlas" --simulator "$target/debug/loadtest-engine-sim"
+}
+
 run_part() {
   case "$1" in
     raft) simulate "$first_seed.." -p indexer-store-raft --lib many_seeds ;;
@@ -102,6 +184,11 @@ run_part() {
     properties) try_property_seeds ;;
     fuzz) fuzz ;;
     oldest-rust) try_oldest_rust ;;
+    mixed) play_failures mixed/{raft,redis,standalone} ;;
+    store-outage | lasting-fault) play_failures "$1"/{raft,redis} ;;
+    other-failures) play_failures "${other_failures[@]}" ;;
+    upgrade) build_previous_release && play_failures upgrade/{raft,redis} ;;
+    clients) try_clients ;;
   esac
 }
 
@@ -125,6 +212,9 @@ for part in "$@"; do
   run_part "$part" || failed+=("$part")
 done
 
+if [ "${#skipped[@]}" -gt 0 ]; then
+  echo "skipped, because this machine cannot run them: ${skipped[*]}" >&2
+fi
 if [ "${#failed[@]}" -gt 0 ]; then
   echo "failed: ${failed[*]}. docs/contributing/testing.md says how to repeat one seed." >&2
   exit 1

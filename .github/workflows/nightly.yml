@@ -35,3 +35,45 @@ jobs:
           name: fuzz-inputs
           path: "*/*/fuzz/artifacts"
           retention-days: 14
+
+  failures:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [mixed, store-outage, lasting-fault, other-failures, upgrade]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      # The suite mounts small disks, and limits its processes in a cgroup of its own.
+      KVATLAS_CHAOS_RUNNER: sudo systemd-run --quiet --scope -p Delegate=yes
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          # The upgrade begins with the last release's tag.
+          fetch-depth: 0
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update -qq && sudo apt-get install -qq -y libfaketime redis-server
+      - run: loadtest/nightly.sh ${{ matrix.part }}
+      - if: failure()
+        run: sudo chown -R "$USER" target/nightly
+      - if: failure()
+        uses: actions/upload-artifact@v7
+        with:
+          name: logs-${{ matrix.part }}
+          path: target/nightly/failures/**/*.log
+          retention-days: 14
+
+  clients:
+    # Has Go and Node.js.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - run: sudo apt-get update -qq && sudo apt-get install -qq -y nftables
+      # The suite drops packets in a network namespace of its own, which needs a user namespace.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: loadtest/nightly.sh clients
