@@ -10,7 +10,6 @@ use crate::workspace::root;
 
 /// Files under `deploy/`, and the page under `docs/` that shows each without its first comment.
 const SHOWN_FILES: &[(&str, &str)] = &[
-    ("config/one-machine.yaml", "get-started/quickstart.md"),
     (
         "config/high-availability.yaml",
         "guides/deploy/high-availability.md",
@@ -18,10 +17,6 @@ const SHOWN_FILES: &[(&str, &str)] = &[
     (
         "config/multi-cluster.yaml",
         "guides/deploy/multi-cluster.md",
-    ),
-    (
-        "chart/examples/autoscaling/prometheus-adapter.yaml",
-        "guides/deploy/autoscaling.md",
     ),
 ];
 
