@@ -330,10 +330,15 @@ test_go() {
   proto/go/tools.sh test
 }
 
+test_alerts() {
+  section "The alerts' unit tests"
+  python3 loadtest/alerts unit-tests
+}
+
 # Arguments: a profile of .config/nextest.toml, the function that lints while the tests wait, and
-# optionally one with tests that follow both.
+# any functions with tests that follow both.
 test_and_lint() {
-  local failed=()
+  local failed=() further
   section "Tests, with lints beside them"
   start_background "$2"
   renice -n 19 -g "$background" >/dev/null || true
@@ -341,7 +346,9 @@ test_and_lint() {
 
   section "The rest of the lints"
   finish_background || failed+=(lints)
-  "${3:-true}" || failed+=("$current_section")
+  for further in "${@:3}"; do
+    "$further" || failed+=("$current_section")
+  done
   [ "${#failed[@]}" -eq 0 ] || fail "failed: ${failed[*]}"
   printf '\n=== All passed\n'
 }
@@ -360,7 +367,7 @@ case "$*" in
     start_background prepare_tools
     build_tests --examples
     finish_background
-    test_and_lint default lint_all test_go
+    test_and_lint default lint_all test_go test_alerts
     ;;
   --quick)
     prepare_programs missing_for_quick

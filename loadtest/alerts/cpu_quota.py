@@ -5,7 +5,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from fleet import Failure
+from deployment import Failure
 
 PERIOD_MICROSECONDS = 10_000
 

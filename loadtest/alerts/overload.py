@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from chart import ROOT
 from chats import Chats
 from cpu_quota import confine
+from deployment import WITHOUT_PROXY, Failure, free_address
 from engine import MODEL, Engine, KeepAliveHandler
-from fleet import WITHOUT_PROXY, Failure, Fleet, free_address
+from fleet import Fleet
 
 SCORER_CORES = 0.1
 MEASURED_SECONDS = 30

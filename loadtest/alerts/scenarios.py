@@ -4,8 +4,9 @@ from collections.abc import Callable
 from urllib.error import HTTPError
 
 from chart import panel_queries
+from deployment import Failure
 from engine import Behaviour
-from fleet import Failure, Fleet, Gateway
+from fleet import Fleet, Gateway
 
 
 def set_behaviour(gateway: Gateway, behaviour: Behaviour) -> None:
@@ -55,7 +56,7 @@ def failing_requests(fleet: Fleet) -> None:
 
     # Where all engines fail, the requests may be at fault. So the engines can stay up.
     set_behaviour(first, Behaviour.ANSWERS_500)
-    fleet.expect('count(ALERTS{alertname="KVAtlasServerErrors",alertstate="firing"})', 1)
+    fleet.expect('count(ALERTS{alertname="KVAtlasServerErrors",severity="warning",alertstate="firing"})', 1)
     fleet.expect_panel("Ready engines", 2)
 
     set_behaviour(first, Behaviour.WORKS)

@@ -34,14 +34,6 @@ spec:
     {{- if eq .Values.size "replicated" }}
     {{- $roles = concat $roles (list "ingestor" "scorer") (empty .Values.store.redis | ternary (list "store") list) }}
     {{- end }}
-    {{- range $roles }}
-    {{- $service := printf "%s-%s" $.Release.Name . }}
-    - alert: KVAtlasDown
-      expr: {{ printf "absent(up{namespace=%q,service=%q} == 1)" $.Release.Namespace $service | toJson }}
-      for: 1m
-      labels: {severity: critical, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}, service: {{ $service }}}
-      annotations: {summary: Prometheus cannot scrape any pod of {{ $service }}.}
-    {{- end }}
     {{- $alerts := .Files.Get "files/alerts.yaml" }}
     {{- if eq .Values.frontEnd "none" }}
     {{- /* Without pickers, an unknown model, a missing tokenizer or a cancellation is a scheduler's failed call. */}}
@@ -52,15 +44,22 @@ spec:
     {{- $quorum := `kvatlas_store_raft_quorum{job="kvatlas"}` }}
     {{- $alerts = replace (printf "max(%s)" $quorum) (printf `max by (store) (label_replace(%s, "store", "$1", "pod", "(.*)-[0-9]+"))` $quorum) $alerts }}
     {{- end }}
+    {{- /* A rule that reads its own alert must not see that of another release. */}}
+    {{- $alerts = replace "ALERTS{" (printf "ALERTS{namespace=%q,release=%q," .Release.Namespace .Release.Name) $alerts }}
+    {{- $release := dict "namespace" .Release.Namespace "release" .Release.Name }}
     {{- $group := first (fromYaml $alerts).groups }}
-    {{- range include "kvatlas.queries" (list . $group.rules) | fromJsonArray }}
-    - alert: {{ .alert }}
-      expr: {{ .expr | replace `job="kvatlas"` $ours | toJson }}
-      {{- with .for }}
-      for: {{ . }}
-      {{- end }}
-      labels: {severity: warning, namespace: {{ quote $.Release.Namespace }}, release: {{ quote $.Release.Name }}}
-      annotations: {summary: {{ toJson .annotations.summary }}}
+    {{- range $rule := include "kvatlas.queries" (list . $group.rules) | fromJsonArray }}
+    {{- if eq $rule.alert "KVAtlasDown" }}
+    {{- range $roles }}
+    {{- $service := printf "%s-%s" $.Release.Name . }}
+    {{- $selector := printf "namespace=%q,service=%q" $.Release.Namespace $service }}
+    {{- $labels := merge (dict "service" $service) $release }}
+    {{- $summary := replace "process of KVAtlas" (printf "pod of %s" $service) $rule.annotations.summary }}
+    {{- include "kvatlas.alert" (list $rule $selector $labels $summary) | nindent 4 }}
+    {{- end }}
+    {{- else }}
+    {{- include "kvatlas.alert" (list $rule $ours $release $rule.annotations.summary) | nindent 4 }}
+    {{- end }}
     {{- end }}
 ---
 {{- $panels := list }}
@@ -95,4 +94,16 @@ data:
 {{- end }}
 {{- end }}
 {{- toJson $kept }}
+{{- end }}
+
+{{- /* A rule of files/alerts.yaml for the series of a selector: (list RULE SELECTOR FURTHER_LABELS SUMMARY). */}}
+{{- define "kvatlas.alert" }}
+{{- $rule := index . 0 -}}
+- alert: {{ $rule.alert }}
+  expr: {{ $rule.expr | replace `job="kvatlas"` (index . 1) | toJson }}
+  {{- with $rule.for }}
+  for: {{ . }}
+  {{- end }}
+  labels: {{ merge dict $rule.labels (index . 2) | toJson }}
+  annotations: {summary: {{ index . 3 | toJson }}}
 {{- end }}

@@ -1,5 +1,6 @@
-# Tests for `promtool test rules`, with two pickers. The suite writes rules.yaml from the chart.
-rule_files: [rules.yaml]
+# The suite writes the rule files of this folder's tests from the chart, and runs `promtool test rules`.
+# alerts.rules is files/alerts.yaml.
+rule_files: [alerts.rules]
 evaluation_interval: 1m
 tests:
 - name: a picker without engines is not hidden by another picker or another pool
@@ -11,7 +12,7 @@ tests:
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0+5x11}
   alert_rule_test:
   - {eval_time: 2m, alertname: KVAtlasNoEndpoints}
-  - {eval_time: 3m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
+  - {eval_time: 3m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {severity: warning, part: engines, name: qwen}}]}
 
 - name: an empty pool is an alert even if requests are rare
   interval: 1m
@@ -19,7 +20,7 @@ tests:
   - {series: 'inference_pool_ready_pods{job="kvatlas",pod="a",name="qwen"}', values: 0x10}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="a",status="5xx"}', values: 0 0 1x8}
   alert_rule_test:
-  - {eval_time: 4m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: qwen}}]}
+  - {eval_time: 4m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {severity: warning, part: engines, name: qwen}}]}
 
 - name: an idle pool without engines is an alert only if they have failed
   interval: 1m
@@ -30,7 +31,7 @@ tests:
   - {series: 'inference_pool_ready_pods{job="kvatlas",pod="b",name="dead"}', values: 0x10}
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="silent"}', values: 2x10}
   alert_rule_test:
-  - {eval_time: 10m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {name: dead}}]}
+  - {eval_time: 10m, alertname: KVAtlasNoEndpoints, exp_alerts: [{exp_labels: {severity: warning, part: engines, name: dead}}]}
 
 - name: an engine that changes its fault stays one alert, and a start may take half an hour
   interval: 1m
@@ -39,11 +40,15 @@ tests:
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="a",state="silent"}', values: 0 0 0 1x40}
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="silent"}', values: 0 0 0 1x40}
   - {series: 'kvatlas_epp_engines{job="kvatlas",pod="b",state="starting"}', values: 1x43}
+  - {series: 'kvatlas_epp_engines_not_up{job="kvatlas",pod="a",address="e1",state="stalled"}', values: 1 1 1 stale}
+  - {series: 'kvatlas_epp_engines_not_up{job="kvatlas",pod="a",address="e1",state="silent"}', values: _x3 1x40}
+  - {series: 'kvatlas_epp_engines_not_up{job="kvatlas",pod="b",address="e1",state="silent"}', values: _x3 1x40}
+  - {series: 'kvatlas_epp_engines_not_up{job="kvatlas",pod="b",address="e2",state="starting"}', values: 1x43}
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasEnginesDown}
-  - {eval_time: 5m, alertname: KVAtlasEnginesDown, exp_alerts: [{}]}
+  - {eval_time: 5m, alertname: KVAtlasEnginesDown, exp_alerts: [{exp_labels: {severity: warning, part: engines}}]}
   - {eval_time: 29m, alertname: KVAtlasEnginesNotStarting}
-  - {eval_time: 30m, alertname: KVAtlasEnginesNotStarting, exp_alerts: [{}]}
+  - {eval_time: 30m, alertname: KVAtlasEnginesNotStarting, exp_alerts: [{exp_labels: {severity: warning, part: engines}}]}
 
 - name: drained and sleeping engines, rare errors and an idle picker are no alert
   interval: 1m
@@ -56,6 +61,7 @@ tests:
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="5xx"}', values: 0x20}
   - {series: 'kvatlas_epp_queued_total{job="kvatlas",pod="a",outcome="admitted"}', values: 0+5x20}
   - {series: 'kvatlas_epp_queue_requests{job="kvatlas",pod="a"}', values: 4x7 0 4x7 0x4}
+  - {series: 'up{job="kvatlas",pod="a"}', values: 1x20}
   promql_expr_test:
   - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
 
@@ -70,10 +76,10 @@ tests:
   - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="a",peer="ohio"}', values: 8x20}
   - {series: 'kvatlas_epp_peer_ranks{job="kvatlas",pod="b",peer="ohio"}', values: 0x20}
   alert_rule_test:
-  - {eval_time: 20m, alertname: KVAtlasServerErrors, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasClientErrors, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {peer: ohio}}]}
+  - {eval_time: 20m, alertname: KVAtlasServerErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasClientErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasRoutedByLoad, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasPeerDown, exp_alerts: [{exp_labels: {severity: warning, part: peers, peer: ohio}}]}
 
 - name: a peer is lost if one scorer has lost it for five minutes
   interval: 1m
@@ -82,7 +88,7 @@ tests:
   - {series: 'kvatlas_scorer_peer_lost{job="kvatlas",pod="b",peer="ohio"}', values: 1x20}
   - {series: 'kvatlas_scorer_peer_lost{job="kvatlas",pod="b",peer="paris"}', values: 0x17 1x2}
   alert_rule_test:
-  - {eval_time: 20m, alertname: KVAtlasPeerLost, exp_alerts: [{exp_labels: {peer: ohio}}]}
+  - {eval_time: 20m, alertname: KVAtlasPeerLost, exp_alerts: [{exp_labels: {severity: warning, part: peers, peer: ohio}}]}
 
 - name: a healthy scorer does not hide one that fails or is slow
   interval: 1m
@@ -94,8 +100,8 @@ tests:
   - {series: 'kvatlas_scorer_request_seconds_bucket{job="kvatlas",pod="b",rpc="score",le="2.5"}', values: 0+90x20}
   - {series: 'kvatlas_scorer_request_seconds_bucket{job="kvatlas",pod="b",rpc="score",le="+Inf"}', values: 0+90x20}
   alert_rule_test:
-  - {eval_time: 20m, alertname: KVAtlasScoreErrors, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasScoreSlow, exp_alerts: [{}]}
+  - {eval_time: 20m, alertname: KVAtlasScoreErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasScoreSlow, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
 
 - name: invalid calls, one engine that has gone and one node without a leader are no alert, until all are affected
   interval: 1m
@@ -103,13 +109,14 @@ tests:
   - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="not_found"}', values: 0+100x30}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="a"}', values: 0x4 3x25}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="a"}', values: 0x4 1x15 3x9}
+  - {series: 'up{job="kvatlas",pod="a"}', values: 1x30}
   - {series: 'kvatlas_store_raft_quorum{job="kvatlas",pod="store-1"}', values: 0x30}
   - {series: 'kvatlas_store_raft_quorum{job="kvatlas",pod="store-2"}', values: 1x20 0x9}
   promql_expr_test:
   - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
   alert_rule_test:
-  - {eval_time: 25m, alertname: KVAtlasNoEvents, exp_alerts: [{}]}
-  - {eval_time: 25m, alertname: KVAtlasStoreWithoutQuorum, exp_alerts: [{}]}
+  - {eval_time: 25m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
+  - {eval_time: 25m, alertname: KVAtlasStoreWithoutQuorum, exp_alerts: [{exp_labels: {severity: critical, part: store}}]}
 
 - name: one disk that stays slow is an alert, and a busy or idle one is none
   interval: 1m
@@ -120,7 +127,7 @@ tests:
   - {series: 'kvatlas_store_fsync_seconds_count{job="kvatlas",pod="store-2"}', values: 5x20}
   alert_rule_test:
   - {eval_time: 12m, alertname: KVAtlasStoreDiskSlow}
-  - {eval_time: 16m, alertname: KVAtlasStoreDiskSlow, exp_alerts: [{}]}
+  - {eval_time: 16m, alertname: KVAtlasStoreDiskSlow, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
 
 - name: an engine that stays out of the index is an alert, also while another scorer restarts
   interval: 1m
@@ -129,7 +136,7 @@ tests:
   - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="b"}', values: 1 1 0 1 1 0 1x7}
   alert_rule_test:
   - {eval_time: 7m, alertname: KVAtlasEnginesNotIndexed}
-  - {eval_time: 8m, alertname: KVAtlasEnginesNotIndexed, exp_alerts: [{}]}
+  - {eval_time: 8m, alertname: KVAtlasEnginesNotIndexed, exp_alerts: [{exp_labels: {severity: warning, part: events}}]}
 
 - name: calls that keep failing before the scorer or at the store are alerts, and one refusal is none
   interval: 1m
@@ -139,9 +146,9 @@ tests:
   - {series: 'kvatlas_access_denied_total{job="kvatlas",pod="a",result="unauthenticated"}', values: 0+10x20}
   - {series: 'kvatlas_access_denied_total{job="kvatlas",pod="a",result="permission_denied"}', values: 0x14 1x5}
   alert_rule_test:
-  - {eval_time: 20m, alertname: KVAtlasScoreRejected, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasRouteErrors, exp_alerts: [{}]}
-  - {eval_time: 20m, alertname: KVAtlasAccessDenied, exp_alerts: [{exp_labels: {result: unauthenticated}}]}
+  - {eval_time: 20m, alertname: KVAtlasScoreRejected, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasRouteErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 20m, alertname: KVAtlasAccessDenied, exp_alerts: [{exp_labels: {severity: warning, part: calls, result: unauthenticated}}]}
 
 - name: a scorer that keeps refusing a small share is overloaded, whatever the other scorers do
   interval: 1m
@@ -150,7 +157,7 @@ tests:
   - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="score",result="ok"}', values: 0+980x20}
   - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="b",rpc="score",result="resource_exhausted"}', values: 0+20x10 200x9}
   alert_rule_test:
-  - {eval_time: 7m, alertname: KVAtlasScorerOverloaded, exp_alerts: [{}]}
+  - {eval_time: 7m, alertname: KVAtlasScorerOverloaded, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
   - {eval_time: 7m, alertname: KVAtlasScoreErrors}
   - {eval_time: 14m, alertname: KVAtlasScorerOverloaded}
 
@@ -164,7 +171,7 @@ tests:
   - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="b",mode="fallback"}', values: 0+50x10}
   - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="b",reason="scorer_busy"}', values: 0+50x10}
   alert_rule_test:
-  - {eval_time: 7m, alertname: KVAtlasScoreThrottled, exp_alerts: [{}]}
+  - {eval_time: 7m, alertname: KVAtlasScoreThrottled, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
   - {eval_time: 7m, alertname: KVAtlasScorerOverloaded}
 
 - name: one burst of refusals and other fallbacks are no overload
@@ -175,6 +182,7 @@ tests:
   - {series: 'kvatlas_epp_decisions_total{job="kvatlas",pod="a",mode="tracking"}', values: 0+1000x20}
   - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="a",reason="scorer_busy"}', values: 0x5 500x14}
   - {series: 'kvatlas_epp_fallbacks_total{job="kvatlas",pod="a",reason="media"}', values: 0+500x20}
+  - {series: 'up{job="kvatlas",pod="a"}', values: 1x20}
   promql_expr_test:
   - {eval_time: 20m, expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', exp_samples: []}
 
@@ -186,8 +194,8 @@ tests:
   - {series: 'kvatlas_store_blocks_capacity{job="kvatlas",pod="a"}', values: _x10 100x4 200x5}
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasStoreAlmostFull}
-  - {eval_time: 8m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{}]}
-  - {eval_time: 13m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{}]}
+  - {eval_time: 8m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
+  - {eval_time: 13m, alertname: KVAtlasStoreAlmostFull, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
   - {eval_time: 17m, alertname: KVAtlasStoreAlmostFull}
 
 - name: a peak of Redis's memory is an alert until its limit is lifted
@@ -197,5 +205,5 @@ tests:
   - {series: 'kvatlas_store_redis_maxmemory_bytes{job="kvatlas",pod="a"}', values: 100x3 0}
   alert_rule_test:
   - {eval_time: 1m, alertname: KVAtlasRedisAlmostFull}
-  - {eval_time: 3m, alertname: KVAtlasRedisAlmostFull, exp_alerts: [{}]}
+  - {eval_time: 3m, alertname: KVAtlasRedisAlmostFull, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
   - {eval_time: 4m, alertname: KVAtlasRedisAlmostFull}
