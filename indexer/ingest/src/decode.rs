@@ -23,8 +23,8 @@
 //!   `block_size` have no default, but the last two may be nil.
 //! - Extra keys are unknown in arrays of fewer than nine elements, and in events off the GPU that
 //!   lack the field. A map for the GPU without the field has none.
-//! - Unknown fields are skipped and counted. The attention kind `unknown` (vLLM 0.22 to 0.27, groups
-//!   of mixed kinds) counts as no kind.
+//! - Unknown fields are skipped, counted and named. The attention kind `unknown` (vLLM 0.22 to 0.27,
+//!   groups of mixed kinds) counts as no kind.
 
 mod batch;
 mod error;
@@ -36,6 +36,7 @@ mod frame;
 mod reader;
 mod tier;
 mod topic;
+mod unknown_fields;
 mod value;
 
 pub use batch::{DecodedBatchMetadata, DecodedItem, decode_batch, payload_time};
@@ -49,6 +50,7 @@ pub use reader::ScratchBuffers;
 pub use tier::InvalidTierEvent;
 pub use topic::{TOPIC_PREFIX, Topic, TopicError};
 pub(crate) use topic::{unclear_port, with_brackets};
+pub use unknown_fields::UnknownFields;
 
 /// Bounds on what [`decode_batch`] accepts.
 ///

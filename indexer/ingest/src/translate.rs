@@ -26,6 +26,7 @@ mod placement;
 mod report;
 mod tier_findings;
 mod tiers;
+mod unknown_fields;
 
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ pub(crate) use hashed::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use models::ModelRules;
 use offloaded::OffloadedBlocks;
 pub(crate) use offloaded::OffloadedLimits;
+use unknown_fields::UnknownFieldLog;
 
 /// Digests kept per publisher to check hashes of later blocks.
 const DIGESTS: usize = 8192;
@@ -58,6 +60,7 @@ pub(crate) struct SharedTranslatorResources {
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
     pub(crate) older_readers: bool,
     first_blocks: Arc<Mutex<FirstBlockHashes>>,
+    unknown_fields: Arc<UnknownFieldLog>,
     pub(crate) probe: Arc<HashSettingsProbe>,
     offloaded: OffloadedLimits,
 }
@@ -74,6 +77,7 @@ impl SharedTranslatorResources {
             metrics,
             older_readers: false,
             first_blocks: Arc::default(),
+            unknown_fields: Arc::default(),
             probe: Arc::new(probe),
             offloaded,
         }
@@ -164,6 +168,7 @@ impl Translator {
         if model.indexes_like(&self.model) {
             self.model = model;
         } else {
+            context.findings.clear(FindingKind::OddTier, &self.subject);
             *self = Self::new(Arc::clone(&self.publisher), model).replacing(self);
         }
     }
@@ -196,7 +201,10 @@ impl Translator {
         };
         metrics
             .unknown_fields
-            .inc_by(u64::from(message.unknown_fields));
+            .inc_by(u64::from(message.unknown_fields.count));
+        context
+            .unknown_fields
+            .note(&self.subject, &message.unknown_fields);
         metrics
             .decode_errors
             .add("event", message.errors.len() as u64);
@@ -215,6 +223,7 @@ impl Translator {
             self.groups.note_start();
             self.hashes_verified = false;
             self.offloaded = OffloadedBlocks::default();
+            context.findings.clear(FindingKind::OddTier, &self.subject);
         }
 
         // The removals of expired blocks precede the message's own changes.

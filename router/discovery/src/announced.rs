@@ -161,9 +161,8 @@ fn verified_address(
         publisher: announcement.publisher.clone(),
         seen: format!("{hosts} announces an engine at {address}"),
         expected: format!("a connection from {ip}; requests are not sent there"),
-        advice: format!(
-            "if that is right, list the networks of {hosts} and of {ip} in epp.announced_networks"
-        ),
+        advice: "if that is right, list the networks of both addresses in epp.announced_networks"
+            .to_owned(),
     })
 }
 
@@ -209,6 +208,7 @@ mod tests {
         let refused = verified_address(&publisher("10.0.0.1:8000", &[Some("10.0.0.9")]), &[]);
         let advice = refused.expect_err("another address").advice;
         assert!(advice.contains("epp.announced_networks"), "{advice}");
+        assert!(!advice.contains("10.0.0"), "{advice}");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | what an engine says of its caches | `cache_sizes`, `hybrid_caches`, `unreported` |
 //! | which engines the sample for peer clusters leaves out | `pool_facts` |
 //! | which template an engine has | `probes`, `probe_record`, `template` |
-//! | how an engine is asked for tokens, and how long that takes | `render`, `call`, `clients`, `latency` |
+//! | how an engine is asked for tokens, and how long that takes | `render`, `call`, `clients`, `publisher_clients`, `latency` |
 //! | whether the tokens are right | `agreement`, `answers`, `comparisons` |
 //! | all of these records, behind one type | `registry` |
 //! | the tasks that keep the records current | `watch` |
@@ -30,6 +30,7 @@ mod other_hashes;
 mod pool_facts;
 mod probe_record;
 mod probes;
+mod publisher_clients;
 mod registry;
 mod render;
 mod renderings;
@@ -48,7 +49,7 @@ pub use registry::Engines;
 
 pub(crate) use agreement::{HitDifference, model_entry};
 pub(crate) use answers::{TokenizeFailure, TokenizeHealth};
-pub(crate) use clients::{RECHECK_INTERVAL, TokenizeClient};
+pub(crate) use clients::TokenizeClient;
 pub(crate) use comparisons::{EngineAddressAndVersion, TokenMismatch, template_of};
 pub(crate) use hybrid_caches::HybridCacheFlags;
 pub(crate) use latency::PromptSizeClass;

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use proto_api::v1::Decision;
+use proto_api::v1::{Decision, DecisionResult};
 use proto_model::{BlockKey, Source};
-use scorer_replica::{KnownPublisher, PublisherDirectory};
+use scorer_replica::{KnownPublisher, PublisherDirectory, Replicas};
 
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::upper_bound::UpperBoundScoreCheck;
@@ -28,11 +28,8 @@ pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decis
     }
 
     // An engine may evict a prefix while the request for it waits in its queue.
-    let period = Duration::from_micros(result.duration_us()) + REPORT_DELAY;
-    let now = Instant::now();
-    let mut seen_by_store = resolver.replicas.seen_blocks();
     decision.held_prefix_removed =
-        seen_by_store.any(|seen_blocks| seen_blocks.was_removed_within(key, period, now));
+        was_removed_within(&resolver.replicas, key, time_since_arrival(result));
 
     let view = IndexReadView::of(&resolver.replicas);
     let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);
@@ -52,6 +49,18 @@ pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decis
         .map(|target| target.model_at(&resolver.engines, computing))
         .and_then(|model| UpperBoundScoreCheck::of(&resolver.engines, &model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
+}
+
+/// The longest time that can have passed since the arrival of a request whose end has just been reported.
+pub(crate) fn time_since_arrival(result: &DecisionResult) -> Duration {
+    Duration::from_micros(result.duration_us()) + REPORT_DELAY
+}
+
+/// Whether any engine has removed the block in the last `period`.
+pub(crate) fn was_removed_within(replicas: &Replicas, key: BlockKey, period: Duration) -> bool {
+    let now = Instant::now();
+    let mut seen_by_store = replicas.seen_blocks();
+    seen_by_store.any(|seen_blocks| seen_blocks.was_removed_within(key, period, now))
 }
 
 /// Whether other engines have this block, and no ingestor hears any of them. That proves nothing if none

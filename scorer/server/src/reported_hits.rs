@@ -1,23 +1,26 @@
 //! Detects wrong tokenization by comparing the cache hits that engines report with the hits that
 //! the index predicted.
 //!
-//! A hit beyond the prediction is a race if events then confirm the next block: the scorer's tokens
-//! were right. A hit below the prediction may be an eviction, unless the engine was idle. A difference
-//! counts only once the index has the engine's events from the time of the request.
+//! A hit beyond the prediction is a race if events then confirm the next block, even if a full cache
+//! has evicted the block again. A hit below the prediction may be an eviction, unless the engine was
+//! idle and has kept the prefix. A difference counts only once the index has the engine's events from
+//! the time of the request.
 //!
 //! These are no differences: a shorter hit at an engine with several ranks or with only an upper bound,
 //! a hit that is a single block short, and any hit at an engine whose index was incomplete already.
 //! Neither is a longer hit without a new block, at an engine whose events were missed. Only a new block
-//! could link its prompt.
+//! could link its prompt. Nor is an adapter's shorter hit, because events do not show that an adapter was
+//! replaced under its name.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use proto_api::v1::{Decision, Prediction};
 use proto_model::BlockKey;
 use scorer_replica::Replicas;
 
 use crate::engines::{APIS, HitDifference, RenderingId};
+use crate::missed_hits::{time_since_arrival, was_removed_within};
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
@@ -41,6 +44,9 @@ struct HitComparison {
     counts: HitDifference,
     verdict: HitVersusPrediction,
     decided_at_us: u64,
+    received_at: Instant,
+    /// The request's age at `received_at`.
+    age: Duration,
     /// Whether all known harmless causes of a difference are ruled out.
     is_conclusive: bool,
 }
@@ -48,7 +54,8 @@ struct HitComparison {
 #[derive(Clone, Copy)]
 enum HitVersusPrediction {
     Same,
-    Shorter,
+    /// With the key of the last block that any engine held.
+    Shorter(Option<BlockKey>),
     /// With the key of the first block beyond the prediction.
     Longer(BlockKey),
 }
@@ -85,7 +92,7 @@ async fn judge_after_events(resolver: Arc<ModelNameResolver>, mut waiting: Vec<H
         waiting.retain(|hit| {
             if !hit.is_indexed(&resolver.replicas) {
                 // An index that lags has missed evictions too, which would explain a shorter hit.
-                return !matches!(hit.verdict, HitVersusPrediction::Shorter);
+                return !matches!(hit.verdict, HitVersusPrediction::Shorter(_));
             }
             let difference = (!hit.agrees(&resolver.replicas)).then_some(&hit.counts);
             let agreement = &resolver.engines.agreement;
@@ -100,7 +107,7 @@ async fn judge_after_events(resolver: Arc<ModelNameResolver>, mut waiting: Vec<H
 
 impl HitVersusPrediction {
     /// `None` if the request says nothing about the scorer's tokens.
-    fn of(prediction: &Prediction, reported: u64) -> Option<Self> {
+    fn of(decision: &Decision, prediction: &Prediction, reported: u64) -> Option<Self> {
         let predicted = u64::from(prediction.confirmed_tokens);
         let block = u64::from(prediction.block_size.max(1));
 
@@ -108,7 +115,9 @@ impl HitVersusPrediction {
             Some(Self::Longer(BlockKey(prediction.next_key?)))
         } else if reported + block < predicted {
             // One block less is no fault of the tokens: draft models recompute it.
-            Some(Self::Shorter)
+            Some(Self::Shorter(
+                decision.prefix_trace().last_held_key.map(BlockKey),
+            ))
         } else if predicted > 0 && reported > 0 {
             Some(Self::Same)
         } else {
@@ -126,8 +135,9 @@ impl HitComparison {
             return None;
         }
         let reported = result.cached_tokens?;
-        let verdict = HitVersusPrediction::of(prediction, reported)?;
+        let verdict = HitVersusPrediction::of(decision, prediction, reported)?;
 
+        // A picker names no API if the hit says nothing about the tokenizer, as with token IDs.
         let api = APIS.iter().position(|api| *api == prediction.api)?;
         let view = IndexReadView::of(&resolver.replicas);
         let target =
@@ -146,7 +156,8 @@ impl HitComparison {
 
         let is_conclusive = match verdict {
             HitVersusPrediction::Same => true,
-            HitVersusPrediction::Shorter => {
+            HitVersusPrediction::Shorter(_) if target.lora.is_some() => false,
+            HitVersusPrediction::Shorter(_) => {
                 let bounds = UpperBoundScoreCheck::of(&resolver.engines, &model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
@@ -168,6 +179,8 @@ impl HitComparison {
             },
             verdict,
             decided_at_us: decision.decided_at_ms.saturating_mul(1000),
+            received_at: Instant::now(),
+            age: time_since_arrival(result),
             is_conclusive: has_events && is_conclusive,
         })
     }
@@ -184,18 +197,23 @@ impl HitComparison {
     }
 
     fn agrees(&self, replicas: &Replicas) -> bool {
-        let key = match self.verdict {
-            HitVersusPrediction::Same => return true,
-            HitVersusPrediction::Shorter => return false,
-            HitVersusPrediction::Longer(key) => key,
-        };
+        let age = self.age + self.received_at.elapsed();
+        let was_removed = |key| was_removed_within(replicas, key, age);
 
-        // A longer hit agrees if any engine has confirmed the block after the predicted ones.
-        let view = IndexReadView::of(replicas);
-        view.contents()
-            .iter()
-            .any(|content| content.has_confirmed(key))
+        match self.verdict {
+            HitVersusPrediction::Same => true,
+            HitVersusPrediction::Shorter(last_held) => last_held.is_some_and(was_removed),
+            // Either shows that an engine has made the same tokens as the scorer.
+            HitVersusPrediction::Longer(next) => is_confirmed(replicas, next) || was_removed(next),
+        }
     }
+}
+
+fn is_confirmed(replicas: &Replicas, key: BlockKey) -> bool {
+    let view = IndexReadView::of(replicas);
+    view.contents()
+        .iter()
+        .any(|content| content.has_confirmed(key))
 }
 
 fn has_missed_events(view: &IndexReadView, engine: &str) -> bool {

@@ -259,8 +259,8 @@ impl PromptScorer {
         let mut outcome = self.look_up(query, rendering, &target, &mut prepared, is_suspect)?;
 
         if is_suspect {
-            let text = "an engine tokenizes some prompts of this model differently, so matches may be \
-                        wrong; send the engine's token IDs, or see kvatlas doctor";
+            let text = "an engine's tokens or cache hits for some prompts of this model were not as \
+                        predicted, so matches may be wrong; send the engine's token IDs, or see kvatlas doctor";
             outcome.answer.warnings.push(text.to_owned());
         }
 

@@ -11,13 +11,14 @@ use std::time::Duration;
 use common_engine::{CacheSize, tokens_in_blocks};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use futures::future::{BoxFuture, select_all};
-use proto_model::{Command, LearningPhase, Medium, OverfullMedium, Publisher, Sweep};
+use proto_model::{Command, Incarnation, LearningPhase, Medium, OverfullMedium, Publisher, Sweep};
 use scorer_replica::{KnownPublisher, ReplicaContent, Replicas};
 use tokio::time::{Instant, sleep};
 
 use crate::engines::Engines;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
+use crate::view::IndexReadView;
 
 /// How often all publishers are compared with their reported sizes.
 const TICK: Duration = Duration::from_secs(1);
@@ -61,11 +62,18 @@ struct StaleEntrySweeper {
     /// For each store, the sweeps that are logged and have not shown up in the index yet.
     logged: Vec<BTreeSet<(Publisher, Medium)>>,
     /// By the engine's address.
-    without_loss: BTreeMap<String, (Instant, OverfullMedium)>,
+    without_loss: BTreeMap<String, ExcessWithoutLoss>,
+}
+
+struct ExcessWithoutLoss {
+    excess: OverfullMedium,
+    incarnation: Incarnation,
+    seen_at: Instant,
 }
 
 struct OverfullCache {
     sweep: Sweep,
+    incarnation: Incarnation,
     excess: OverfullMedium,
     reported_size: Option<u64>,
     /// Under older rules, the check after a loss is a sweep already.
@@ -80,8 +88,12 @@ impl StaleEntrySweeper {
             let overfull = find_overfull(engines, &replica.content());
             for one in overfull.iter().filter(|one| one.excess.is_without_loss) {
                 let address = one.sweep.publisher.endpoint.address().to_owned();
-                self.without_loss
-                    .insert(address, (Instant::now(), one.excess));
+                let seen = ExcessWithoutLoss {
+                    excess: one.excess,
+                    incarnation: one.incarnation,
+                    seen_at: Instant::now(),
+                };
+                self.without_loss.insert(address, seen);
             }
 
             self.append(store, &overfull).await;
@@ -95,8 +107,11 @@ impl StaleEntrySweeper {
             }
         }
 
-        self.without_loss
-            .retain(|_, (seen_at, _)| seen_at.elapsed() < REPORTED_FOR);
+        // A change of `reports_reuse` begins a new incarnation, as a restart of the engine does.
+        self.without_loss.retain(|address, seen| {
+            let incarnations = IndexReadView::of(&engines.replicas).incarnations_at(address);
+            incarnations.contains(&seen.incarnation) && seen.seen_at.elapsed() < REPORTED_FOR
+        });
         found.extend(self.stale_entries_without_loss());
         found
     }
@@ -139,7 +154,7 @@ impl StaleEntrySweeper {
     }
 
     fn stale_entries_without_loss(&self) -> Option<Diagnosis> {
-        let (address, (_, excess)) = self.without_loss.first_key_value()?;
+        let (address, ExcessWithoutLoss { excess, .. }) = self.without_loss.first_key_value()?;
         let others = match self.without_loss.len() - 1 {
             0 => String::new(),
             count => format!(". Likewise for {count} more"),
@@ -216,6 +231,7 @@ fn find_overfull(engines: &Engines, content: &ReplicaContent) -> Vec<OverfullCac
                     medium,
                     above: excess.limit(),
                 },
+                incarnation: status.cursor.incarnation,
                 excess,
                 reported_size,
                 is_checking: matches!(phase, Some(LearningPhase::Checking { .. })),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLockReadGuard;
 use proto_api::{ReplicaState, limits};
-use proto_model::{KeySpace, Publisher};
+use proto_model::{Incarnation, KeySpace, Publisher};
 use scorer_replica::{CombinedReplicaFreshness, PublisherDirectory, ReplicaContent, Replicas};
 
 /// The contents in the order of the stores, and their freshness before the first lookup. An answer
@@ -48,6 +48,15 @@ impl IndexReadView {
         DirectoryReadGuards {
             each: each.collect(),
         }
+    }
+
+    /// The current incarnation of each publisher at this address.
+    pub(crate) fn incarnations_at(&self, address: &str) -> Vec<Incarnation> {
+        self.directories()
+            .iter()
+            .flat_map(|directory| directory.at_address(address))
+            .filter_map(|known| Some(known.status.as_ref()?.cursor.incarnation))
+            .collect()
     }
 
     /// Warns of stores that are stale or not loaded. With a single store, the answer's `state` says

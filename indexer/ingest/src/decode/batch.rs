@@ -9,7 +9,7 @@ use super::reader::{MsgpackReader, ScratchBuffers, name};
 use super::tier::read_tier;
 use super::{
     BatchError, BlockRemoved, BlockStored, DecodeLimits, EventError, EventErrorKind, FieldError,
-    value,
+    UnknownFields, value,
 };
 
 /// Integer timestamps from here on are milliseconds (Mooncake's publisher). As seconds they would
@@ -27,8 +27,7 @@ pub struct DecodedBatchMetadata {
     /// The events that could not be used, in order. If there are any, the publisher's
     /// memberships are uncertain.
     pub errors: Vec<EventError>,
-    /// Fields that were skipped because only newer engines know them.
-    pub unknown_fields: u32,
+    pub unknown_fields: UnknownFields,
 }
 
 /// One piece of a batch, in the order of the engine.
@@ -74,7 +73,7 @@ pub fn decode_batch(
         rank: None,
         has_events: false,
         errors: Vec::new(),
-        unknown_fields: 0,
+        unknown_fields: UnknownFields::default(),
     };
     fields.read(&mut reader).map_err(into_batch_error)?;
 
@@ -157,7 +156,7 @@ struct PartlyDecodedBatch<V> {
     rank: Option<u32>,
     has_events: bool,
     errors: Vec<EventError>,
-    unknown_fields: u32,
+    unknown_fields: UnknownFields,
 }
 
 impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
@@ -169,7 +168,7 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
                     0 => self.timestamp = Some(read_time(reader)?),
                     1 => self.read_events(reader)?,
                     2 => self.read_rank(reader)?,
-                    _ => self.skip(reader)?,
+                    _ => self.skip(None, reader)?,
                 }
             }
             return Ok(());
@@ -186,14 +185,18 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
                 Some(b"data_parallel_rank" | b"attn_dp_rank" | b"dp_rank") => {
                     self.read_rank(reader)?;
                 }
-                _ => self.skip(reader)?,
+                name => self.skip(name, reader)?,
             }
         }
         Ok(())
     }
 
-    fn skip(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
-        self.unknown_fields = self.unknown_fields.saturating_add(1);
+    fn skip(
+        &mut self,
+        name: Option<&[u8]>,
+        reader: &mut MsgpackReader<'_>,
+    ) -> Result<(), BatchOrEventError> {
+        self.unknown_fields.note(name);
         reader.skip()
     }
 
@@ -230,7 +233,7 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
                 continue;
             }
 
-            let unknown_before = self.unknown_fields;
+            let unknown_before = self.unknown_fields.count;
             match read_event(reader, &mut self.unknown_fields) {
                 Ok(Event::Stored(event)) => {
                     (self.visit)(DecodedItem::Stored(&event));
@@ -238,7 +241,7 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
                 }
                 Ok(Event::Removed { event, hashes_end }) => {
                     // An event with unknown fields is no template, because each must be counted.
-                    if self.unknown_fields == unknown_before {
+                    if self.unknown_fields.count == unknown_before {
                         eviction =
                             RemovalTemplate::new(reader.since(start), hashes_end - start, &event);
                     }

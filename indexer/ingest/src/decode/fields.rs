@@ -11,7 +11,9 @@ use super::error::BatchOrEventError;
 use super::extra::{read_extra_keys, read_salt};
 use super::reader::MsgpackReader;
 use super::value::{bounded_array, read_tokens};
-use super::{BlockRemoved, BlockStored, CacheSpecKind, ExtraKeys, FieldError, value};
+use super::{
+    BlockRemoved, BlockStored, CacheSpecKind, ExtraKeys, FieldError, UnknownFields, value,
+};
 
 /// Everything that any event can say. `None` is absent or nil.
 #[derive(Default)]
@@ -138,14 +140,15 @@ impl EventFields {
         &mut self,
         reader: &mut MsgpackReader<'_>,
         pairs: usize,
-        unknown_fields: &mut u32,
+        unknown_fields: &mut UnknownFields,
     ) -> Result<(), BatchOrEventError> {
         self.extra_keys.get_or_insert_default();
         for _ in 0..pairs {
-            if value::key(reader)? == Some(b"cache_salt") {
+            let name = value::key(reader)?;
+            if name == Some(b"cache_salt") {
                 self.cache_salt = read_salt(reader)?;
             } else {
-                *unknown_fields = unknown_fields.saturating_add(1);
+                unknown_fields.note(name);
                 reader.skip()?;
             }
         }

@@ -22,7 +22,7 @@ use rmp::Marker;
 use super::error::BatchOrEventError;
 use super::fields::EventFields;
 use super::reader::{MsgpackReader, name};
-use super::{BlockRemoved, BlockStored, EventErrorKind, value};
+use super::{BlockRemoved, BlockStored, EventErrorKind, UnknownFields, value};
 
 pub(super) enum Event {
     Stored(BlockStored),
@@ -81,7 +81,7 @@ impl Tag {
 /// After [`BatchOrEventError::Event`] the position is somewhere within the event.
 pub(super) fn read_event(
     reader: &mut MsgpackReader<'_>,
-    unknown_fields: &mut u32,
+    unknown_fields: &mut UnknownFields,
 ) -> Result<Event, BatchOrEventError> {
     enter_packed(reader);
     let marker = reader.marker()?;
@@ -125,7 +125,7 @@ fn packed_position(reader: &mut MsgpackReader<'_>) -> Option<usize> {
 fn read_map(
     reader: &mut MsgpackReader<'_>,
     pairs: usize,
-    unknown_fields: &mut u32,
+    unknown_fields: &mut UnknownFields,
 ) -> Result<Event, BatchOrEventError> {
     let mut tag = None;
     // In this form a field that is left out has its default: extra keys are
@@ -140,8 +140,8 @@ fn read_map(
                 tag = tag.or(Some(found));
             }
             Some(name) if fields.read(name, reader)? => {}
-            _ => {
-                *unknown_fields = unknown_fields.saturating_add(1);
+            name => {
+                unknown_fields.note(name);
                 reader.skip()?;
             }
         }
@@ -191,7 +191,7 @@ const GROUP: &[&[u8]] = &[
 fn read_array(
     reader: &mut MsgpackReader<'_>,
     length: usize,
-    unknown_fields: &mut u32,
+    unknown_fields: &mut UnknownFields,
 ) -> Result<Event, BatchOrEventError> {
     if length == 0 {
         return Err(EventErrorKind::NoTag.into());
@@ -207,7 +207,7 @@ fn read_array(
             // `length` includes the tag, and `index` does not.
             let more_follow = index + 2 < length;
             if tag == Tag::Cleared || !group.read(reader, more_follow, &mut fields)? {
-                *unknown_fields = unknown_fields.saturating_add(1);
+                unknown_fields.note(None);
                 reader.skip()?;
             }
             continue;
@@ -227,7 +227,7 @@ fn read_array(
 fn read_metadata(
     reader: &mut MsgpackReader<'_>,
     fields: &mut EventFields,
-    unknown_fields: &mut u32,
+    unknown_fields: &mut UnknownFields,
 ) -> Result<(), BatchOrEventError> {
     let marker = reader.marker()?;
     match reader.map_length(marker)? {

@@ -42,13 +42,19 @@ pub(super) fn ranks_unheard(
 
         let unheard = engine.ranks.iter().filter(|rank| !heard.contains(rank));
         let listed: Vec<_> = unheard.take(LISTED_RANKS_MAX).map(u32::to_string).collect();
+        let mut seen = format!(
+            "it has {} data-parallel ranks, and {} of them publish here. No KV events from rank {}",
+            engine.ranks.len(),
+            heard.len(),
+            listed.join(", ")
+        );
+        if !engine.nodes.is_empty() {
+            let nodes = Vec::from_iter(engine.nodes.iter().map(IpAddr::to_string)).join(", ");
+            seen = format!("{seen}. The pool lists its other nodes as {nodes}");
+        }
+
         let description = FindingText {
-            seen: format!(
-                "it has {} data-parallel ranks, and {} of them publish here. No KV events from rank {}",
-                engine.ranks.len(),
-                heard.len(),
-                listed.join(", ")
-            ),
+            seen,
             expected: "the events of every rank".to_owned(),
             advice: advice(engine),
         };
@@ -71,15 +77,13 @@ fn advice(engine: &PoolEngine) -> String {
     if engine.nodes.is_empty() {
         return format!(
             "if these ranks run on other nodes, list the engine with them, as in --endpoint \
-             {}+NODE+NODE, with names that resolve, or deploy it as a LeaderWorkerSet. Otherwise \
-             note that {open_ports}",
-            engine.address
+             HOST:PORT+NODE+NODE, with names that resolve, or deploy it as a LeaderWorkerSet. Otherwise \
+             note that {open_ports}"
         );
     }
 
-    let nodes = Vec::from_iter(engine.nodes.iter().map(IpAddr::to_string)).join(", ");
     format!(
-        "check that the engine's other nodes are {nodes}, and that each has the same \
+        "check that the pool lists the engine's other nodes correctly, and that each has the same \
          --kv-events-config. Note that {open_ports}"
     )
 }

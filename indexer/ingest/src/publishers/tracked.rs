@@ -282,7 +282,7 @@ impl TrackedPublisher {
     fn describe_loss(&self, count: u64) -> FindingText {
         let advice = match self.replay {
             Some(_) if self.sequencer.does_replay_answer() => {
-                "the engine's replay buffer is too short for them: raise its buffer_steps"
+                "the engine's replay buffer is probably too short for them: raise its buffer_steps"
             }
             Some(_) => "the replay failed: check that KVAtlas can reach the engine's replay port",
             None if self.had_replay => "check that the engine's replay port is open and its own",
@@ -334,7 +334,8 @@ fn describe_clock() -> FindingText {
     FindingText {
         seen: "messages in order that are older than those before them".to_owned(),
         expected: "an engine clock that goes forward".to_owned(),
-        advice: "let NTP adjust the engine's clock gradually instead of in steps".to_owned(),
+        advice: "the engine's clock was probably set back: let NTP adjust it gradually instead of in steps"
+            .to_owned(),
     }
 }
 
@@ -342,8 +343,9 @@ fn describe_refusal() -> FindingText {
     FindingText {
         seen: "the store rejected the publisher's messages".to_owned(),
         expected: "fewer publishers than the store's limit".to_owned(),
-        advice: "remove endpoints that are gone with `kvatlas forget`. If the engine has served \
-                 about 1,000 adapters, let the store switch to its newest format"
+        advice: "the store probably has too many publishers: remove endpoints that are gone with \
+                 `kvatlas forget`. If the engine has served about 1,000 adapters, let the store switch \
+                 to its newest format"
             .to_owned(),
     }
 }
@@ -361,9 +363,10 @@ pub(crate) fn check_port(
     let Some(port) = port else { return };
 
     let describe = || FindingText {
-        seen: format!("an IPv6 address without a port: {address}"),
+        seen: format!("an IPv6 address without a port: {address}, where {port} may be the port"),
         expected: "[ip]:port, if requests go to a port".to_owned(),
-        advice: format!("if {port} is the port, set the engine's topic to kv@[IP]:{port}@MODEL"),
+        advice: "if its last group is the port, set the engine's topic to kv@[IP]:PORT@MODEL"
+            .to_owned(),
     };
     findings.add(FindingKind::UnknownSource, &publisher.to_string(), describe);
 }

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, SharedReceiverResources};
 use crate::address::TcpAddress;
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::{FindingKind, FindingText, Findings};
 use crate::network;
 use crate::random;
 use crate::zmtp::{ConnectingSide, ZmtpConnection, ZmtpError};
@@ -63,8 +63,8 @@ pub(crate) async fn dial_engines(
                 }
 
                 let is_one_engine = target.resolver.names_one_engine();
-                if is_one_engine && engines_at(found.clone(), false).len() > 1 {
-                    context.report_many_addresses(&subject, &found);
+                if is_one_engine {
+                    check_one_engine(&context.findings, &subject, &found);
                 }
 
                 let engines = engines_at(found, is_one_engine);
@@ -236,23 +236,38 @@ impl SharedReceiverResources {
         self.findings
             .add(FindingKind::NotConnected, subject, describe);
     }
+}
 
-    fn report_many_addresses(&self, subject: &str, found: &[SocketAddr]) {
-        let describe = || FindingText {
-            seen: format!("{} addresses; only one is listened to", found.len()),
-            expected: "one address, because the settings name one engine there".to_owned(),
-            advice: "leave out endpoint and model there, and set each engine's topic to \
-                     kv@IP:PORT@MODEL"
-                .to_owned(),
-        };
-        self.findings
-            .add(FindingKind::UnknownSource, subject, describe);
+/// Reports a name with several engines, for as long as it has them.
+fn check_one_engine(findings: &Findings, subject: &str, found: &[SocketAddr]) {
+    if engines_at(found.to_vec(), false).len() <= 1 {
+        return findings.clear(FindingKind::UnknownSource, subject);
     }
+
+    findings.add(FindingKind::UnknownSource, subject, || FindingText {
+        seen: format!("{} addresses; only one is listened to", found.len()),
+        expected: "one address, because the settings name one engine there".to_owned(),
+        advice: "leave out endpoint and model there, and set each engine's topic to \
+                 kv@IP:PORT@MODEL"
+            .to_owned(),
+    });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finding_about_several_addresses_ends_when_the_name_has_one() {
+        let findings = Findings::new(1, Default::default());
+        let addresses = ["10.0.0.1:5557", "10.0.0.2:5557"].map(|text| text.parse().unwrap());
+
+        check_one_engine(&findings, "tcp://engine:5557", &addresses);
+        assert_eq!(findings.list().len(), 1);
+
+        check_one_engine(&findings, "tcp://engine:5557", &addresses[..1]);
+        assert_eq!(findings.list(), []);
+    }
 
     #[test]
     fn dns_name_gives_one_engine_per_address_of_one_family() {

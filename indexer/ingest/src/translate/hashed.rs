@@ -17,7 +17,7 @@ use proto_model::{
 use super::lmcache;
 use crate::decode::{
     BatchError, BlockRemoved, BlockStored, BlockWithTokens, CacheSpecKind, DecodeLimits,
-    DecodedItem, EventError, ExtraKeys, ScratchBuffers, decode_batch, payload_time,
+    DecodedItem, EventError, ExtraKeys, ScratchBuffers, UnknownFields, decode_batch, payload_time,
 };
 
 /// A numbered message, read as far as possible.
@@ -42,7 +42,7 @@ pub(crate) struct HashedMessage {
     pub(crate) rank: Option<u32>,
     /// The events that could not be used.
     pub(crate) errors: Vec<EventError>,
-    pub(crate) unknown_fields: u32,
+    pub(crate) unknown_fields: UnknownFields,
     /// Whether an event has a form that only SGLang uses.
     pub(crate) by_sglang: bool,
     /// Media with an event of a form that only LMCache uses.

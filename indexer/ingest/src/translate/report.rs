@@ -21,8 +21,8 @@ impl Translator {
         self.report(FindingKind::Unreadable, context, || FindingText {
             seen: problem.to_string(),
             expected: "a msgpack batch of KV events".to_owned(),
-            advice: "send nothing else to this port (vLLM's encoder-cache events need one of \
-                     their own), or report the engine's version"
+            advice: "something else may be sent to this port, such as vLLM's encoder-cache events, which \
+                     need a port of their own. Otherwise the format may be new: report the engine's version"
                 .to_owned(),
         });
     }

@@ -14,6 +14,7 @@ mod hashes;
 mod offloaded;
 mod placement;
 mod tiers;
+mod unknown_fields;
 
 fn context() -> SharedTranslatorResources {
     context_with(HashSettingsProbe::default())

@@ -67,6 +67,6 @@ pub(crate) fn decode_with(
             events,
         },
         errors,
-        unknown_fields,
+        unknown_fields: unknown_fields.count,
     })
 }

@@ -154,17 +154,15 @@ async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
     let findings = rig.ingestor.findings().list();
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(findings[0].seen.ends_with("rank 1"));
-    assert!(
-        findings[0]
-            .advice
-            .contains("--endpoint 127.0.0.1:8000+NODE")
-    );
+    assert!(findings[0].advice.contains("--endpoint HOST:PORT+NODE"));
 
     listed.nodes.push([127, 0, 0, 3].into());
     follow(&rig, &[&listed]);
     let names_wrong_node = || async {
         let findings = rig.ingestor.findings().list();
-        findings.iter().any(|one| one.advice.contains("127.0.0.3"))
+        findings
+            .iter()
+            .any(|one| one.seen.contains("127.0.0.3") && !one.advice.contains("127.0.0"))
     };
     eventually(names_wrong_node, || {
         "the advice for listed nodes".to_owned()

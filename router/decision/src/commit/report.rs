@@ -219,12 +219,39 @@ fn comparable_prediction(decision: &Decision<'_>) -> Option<v1::Prediction> {
     let has_ranks = sample.is_some_and(|sample| sample.ranks.len() > 1);
     let several_ranks =
         holdings.is_rank_unknown(placement) || (has_ranks && placement.rank.is_none());
-    prediction(
+    let mut prediction = prediction(
         request.parsed.path,
         score,
         holdings.keys(placement),
         several_ranks,
-    )
+    )?;
+
+    // Scorers judge their tokenizer only by the predictions that name an API. They cannot see an adapter
+    // in `lora_path`, which may have been replaced under its name.
+    let adapter = request.parsed.member(BodyMemberName::Adapter);
+    if has_token_ids(request) || adapter.is_some_and(|name| name != "null") {
+        prediction.api.clear();
+    }
+    Some(prediction)
+}
+
+/// Whether the client has tokenized the prompt itself.
+fn has_token_ids(request: &AdmittedRequest<'_>) -> bool {
+    let is_list_of_numbers = |member| {
+        let json = request
+            .parsed
+            .text()
+            .and_then(|(text, fields)| text.get(fields.at(member)?));
+        let mut bytes = json.into_iter().flatten();
+        bytes.next() == Some(&b'[')
+            && bytes
+                .find(|byte| **byte != b'[' && !byte.is_ascii_whitespace())
+                .is_some_and(u8::is_ascii_digit)
+    };
+
+    request.route.tokens.is_some()
+        || is_list_of_numbers(BodyMemberName::Prompt)
+        || is_list_of_numbers(BodyMemberName::TokenIds)
 }
 
 /// What an endpoint's events say of a prompt with these `keys`. `None` unless it has sent events.

@@ -135,6 +135,27 @@ async fn prediction_is_omitted_for_requests_with_an_extra_key_or_image() {
 }
 
 #[tokio::test]
+async fn prediction_names_no_api_for_token_ids_or_a_lora_path() {
+    for (members, api) in [
+        (r#""prompt":"[1, 2]""#, "completion"),
+        (r#""prompt":["1"],"lora_path":null"#, "completion"),
+        (r#""prompt":[ 1, 2]"#, ""),
+        (r#""prompt":[[1, 2]]"#, ""),
+        (r#""prompt":"hi","lora_path":"sql""#, ""),
+    ] {
+        let scorer = answering(score_response(vec![exact(A, 30)])).await;
+        let picker = precise(&scorer, &[A]);
+        let body = format!(r#"{{"model":"m",{members}}}"#);
+
+        let _routed = picker.route(post("/v1/completions", &body)).await;
+
+        eventually("a report", || scorer.last_decision().is_some()).await;
+        let prediction = scorer.last_decision().unwrap().prediction.unwrap();
+        assert_eq!(prediction.api, api, "{body}");
+    }
+}
+
+#[tokio::test]
 async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
     let mut answer = score_response(vec![exact(A, 30), linking(20)]);
     answer.by_text = Some(seen_by_b(7));

@@ -211,8 +211,8 @@ fn several_engines(engine: &Engine) -> Option<Diagnosis> {
         part: Part::Engines,
         subject: "endpoints with several engines".to_owned(),
         seen: format!(
-            "the metrics of {name} come from several engines in turn, so neither its load nor its cache \
-             is known"
+            "the start time or the counters in the metrics of {name} keep going back. They probably come \
+             from several engines in turn, so neither its load nor its cache is known"
         ),
         expected: "one engine behind each address".to_owned(),
         advice: "list the engines instead of their load balancer; in Kubernetes, use a headless Service \

@@ -111,9 +111,9 @@ fn advice_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -
 fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
     let advice = match verdict.fault {
         PathFault::Status(401) => {
-            format!("check this peer's key_file, and gateway.engine_key in {peer}")
+            "check this peer's key_file, and gateway.engine_key in that cluster"
         }
-        _ => format!("run `kvatlas doctor` in {peer}"),
+        _ => "run `kvatlas doctor` in that cluster",
     };
 
     Diagnosis {
@@ -122,7 +122,7 @@ fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosi
         subject: format!("models of peer {peer}"),
         seen: format!("requests for {model} {}", symptom(verdict)),
         expected: "responses for the models that it lists".to_owned(),
-        advice,
+        advice: advice.to_owned(),
     }
 }
 

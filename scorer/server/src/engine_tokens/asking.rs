@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::TokenizeConcurrencyLimits;
-use super::publishers::PublisherTokenizeClients;
+use super::publishers::PublisherVersions;
 use super::selection::TokenizeEngineSelector;
 use crate::engines::{
     EngineTokens, Engines, PromptSizeClass, RenderRequest, Rendering, RenderingId, RequestHash,
@@ -83,7 +83,7 @@ pub(crate) struct EngineTokenizer {
     resolver: Arc<ModelNameResolver>,
     /// Gets the tokens that come too late for their query.
     inbox: Arc<ScoredPromptInbox>,
-    publishers: Arc<PublisherTokenizeClients>,
+    publishers: Arc<PublisherVersions>,
     /// Counts the prompts, for the round-robin.
     rotation: AtomicUsize,
     cache: Cache<RequestHash, Arc<EngineTokens>, ByteWeighter>,
@@ -107,7 +107,7 @@ impl EngineTokenizer {
         results: Counters<1>,
     ) -> Self {
         Self {
-            publishers: Arc::new(PublisherTokenizeClients::new(Arc::clone(&resolver.engines))),
+            publishers: Arc::new(PublisherVersions::new(Arc::clone(&resolver.engines))),
             resolver,
             inbox,
             rotation: AtomicUsize::new(0),
@@ -121,7 +121,7 @@ impl EngineTokenizer {
         &self.resolver.engines
     }
 
-    /// See [`PublisherTokenizeClients::learn_version`].
+    /// See [`PublisherVersions::learn_version`].
     pub(crate) fn learn_version(&self, model: &str) {
         self.publishers.learn_version(model);
     }
@@ -174,7 +174,6 @@ impl EngineTokenizeJob {
 
         let selection = TokenizeEngineSelector {
             engines,
-            publishers: &tokenizer.publishers,
             rotation: tokenizer.rotation.fetch_add(1, Ordering::Relaxed),
             target: &target,
             query,

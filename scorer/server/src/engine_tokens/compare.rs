@@ -70,9 +70,9 @@ pub(crate) fn compare_tokens(
         match TokenMismatch::first(&ours, &theirs.ids, identified, template) {
             None => comparisons.count("same"),
             Some(difference) => {
+                comparisons.count("different");
                 let agreement = &engines.agreement;
-                agreement.note_differing_sample(&model, rendered_as, api);
-                comparisons.record_difference(&model, difference);
+                agreement.note_differing_sample(&model, rendered_as, api, difference);
             }
         }
     });

@@ -1,21 +1,18 @@
-//! Clients for tokenizing at engines that are in no pool, and are known only from their KV events.
+//! The addresses and versions of engines that are in no pool, and are known only from their KV events.
 //! Such an engine is called only if a setting of `scorer.engines` allows it, because anybody who
 //! can publish an event chooses the address.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::EngineLocation;
 use parking_lot::Mutex;
 use proto_api::Candidate;
 use tokio::time::Instant;
 
 use crate::candidates::CandidateSet;
-use crate::engines::{
-    Engines, RECHECK_INTERVAL, Rendering, TokenizeClient, TokenizeError, model_entry,
-};
+use crate::engines::{Engines, Rendering, TokenizeError, model_entry};
 use crate::view::IndexReadView;
 
 /// How often the engine version that serves a model is checked, and at how many engines at most.
@@ -23,46 +20,18 @@ const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const VERSION_CHECK_ENGINES: usize = 3;
 
 #[derive(Debug)]
-pub(super) struct PublisherTokenizeClients {
+pub(super) struct PublisherVersions {
     engines: Arc<Engines>,
-    /// Each with the time of its making.
-    clients: Mutex<HashMap<SocketAddr, (Arc<TokenizeClient>, Instant)>>,
     /// When each model's engine version is checked next.
     version_checks: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl PublisherTokenizeClients {
+impl PublisherVersions {
     pub(super) fn new(engines: Arc<Engines>) -> Self {
         Self {
             engines,
-            clients: Mutex::default(),
             version_checks: Mutex::default(),
         }
-    }
-
-    pub(super) fn client(&self, address: SocketAddr) -> Arc<TokenizeClient> {
-        let mut clients = self.clients.lock();
-        if let Some((client, made_at)) = clients.get(&address)
-            && made_at.elapsed() < RECHECK_INTERVAL
-        {
-            return Arc::clone(client);
-        }
-
-        // The remaining entries are bounded by the number of engines.
-        clients.retain(|_, (_, made_at)| made_at.elapsed() < RECHECK_INTERVAL);
-
-        let settings = &self.engines.settings;
-        let mut location = EngineLocation::of(address);
-        location.url.scheme = settings.scheme.into();
-        location.server_name.clone_from(&settings.server_name);
-
-        let client = Arc::new(TokenizeClient::new(
-            location,
-            self.engines.key.clone(),
-            None,
-        ));
-        clients.insert(address, (Arc::clone(&client), Instant::now()));
-        client
     }
 
     /// Finds out in the background which engine version serves the model, so that the library
@@ -91,11 +60,11 @@ impl PublisherTokenizeClients {
 }
 
 /// Gives the library the version of the first of the model's engines that tells it.
-async fn check_version(publishers: Arc<PublisherTokenizeClients>, model: String) {
+async fn check_version(publishers: Arc<PublisherVersions>, model: String) {
     let engines = &publishers.engines;
     let addresses = addresses(engines, &model, &[], None).unwrap_or_default();
     for address in addresses.into_iter().take(VERSION_CHECK_ENGINES) {
-        let client = publishers.client(address);
+        let client = engines.publisher_client(address);
         if let Ok(version) = client.version().await {
             let library = engines.models.library();
             let rules = version.unless_configured(library.configured_engine(&model));

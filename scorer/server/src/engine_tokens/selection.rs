@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use proto_api::{Candidate, ScoreQuery};
 
-use super::publishers::{self, PublisherTokenizeClients};
+use super::publishers;
 use crate::engines::{BaseModel, Engines, ModelEngine, Rendering, TokenizeClient, TokenizeError};
 use crate::resolve::ResolvedModelNames;
 use crate::view::IndexReadView;
@@ -26,7 +26,6 @@ const CHOICES_MAX: usize = 4;
 
 pub(super) struct TokenizeEngineSelector<'a> {
     pub(super) engines: &'a Engines,
-    pub(super) publishers: &'a PublisherTokenizeClients,
     /// The position of the round-robin.
     pub(super) rotation: usize,
     pub(super) target: &'a ResolvedModelNames,
@@ -182,7 +181,7 @@ impl TokenizeEngineSelector<'_> {
         let clients = rotated(&addresses, self.rotation).map(|address| {
             match base.and_then(|base| base.engines_at(&address.to_string()).first()) {
                 Some(described) => Arc::clone(&described.client),
-                None => self.publishers.client(*address),
+                None => self.engines.publisher_client(*address),
             }
         });
         let usable = clients.filter(|client| !client.is_paused());

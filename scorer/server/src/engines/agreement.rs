@@ -8,6 +8,7 @@ use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
 use tokio::time::Instant;
 
 use super::answers::TokenizeHealth;
+use super::comparisons::TokenMismatch;
 use super::renderings::RenderingId;
 use super::template::APIS;
 
@@ -21,7 +22,7 @@ pub const OTHER_HITS: &str = "were not as predicted";
 
 /// How long a sampled request with other tokens is a finding and lowers trust. An equal request does
 /// not end that, because only some requests may differ.
-pub(super) const DIFFERENCE_TTL: Duration = Duration::from_secs(3600);
+const DIFFERENCE_TTL: Duration = Duration::from_secs(3600);
 
 const MODELS_MAX: usize = 4096;
 
@@ -47,8 +48,20 @@ struct RenderingAgreement {
     answers: TokenizeHealth,
     /// In the order of [`APIS`].
     hits: [RecentHitComparisons; APIS.len()],
-    /// When a sampled request of each API last had other tokens at an engine.
-    sample_differed_at: BTreeMap<&'static str, Instant>,
+    /// The last sampled request of each API that had other tokens at an engine.
+    differing_samples: BTreeMap<&'static str, DifferingSample>,
+}
+
+#[derive(Debug)]
+struct DifferingSample {
+    difference: TokenMismatch,
+    seen_at: Instant,
+}
+
+impl DifferingSample {
+    fn is_recent(&self) -> bool {
+        self.seen_at.elapsed() < DIFFERENCE_TTL
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,8 +96,8 @@ impl RenderingAgreement {
 
     fn has_differing_sample(&self, input: &str) -> bool {
         let api = if input == "text" { "completion" } else { input };
-        let differed_at = self.sample_differed_at.get(api);
-        differed_at.is_some_and(|at| at.elapsed() < DIFFERENCE_TTL)
+        let sample = self.differing_samples.get(api);
+        sample.is_some_and(DifferingSample::is_recent)
     }
 }
 
@@ -128,12 +141,37 @@ impl TokenizationAgreement {
     }
 
     /// Notes that an engine has made other tokens of a client's request than the scorer.
-    pub(crate) fn note_differing_sample(&self, model: &str, id: RenderingId, api: &'static str) {
+    pub(crate) fn note_differing_sample(
+        &self,
+        model: &str,
+        id: RenderingId,
+        api: &'static str,
+        difference: TokenMismatch,
+    ) {
         let mut models = self.0.write();
         let rendering = model_entry(&mut models, model, BTreeMap::new)
             .entry(id)
             .or_default();
-        rendering.sample_differed_at.insert(api, Instant::now());
+        if !rendering.has_differing_sample(api) {
+            tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
+                                                KVAtlas, so cached prefixes are missed");
+        }
+
+        let sample = DifferingSample {
+            difference,
+            seen_at: Instant::now(),
+        };
+        rendering.differing_samples.insert(api, sample);
+    }
+
+    /// How the latest of the model's recent samples with other tokens differs.
+    pub(super) fn sample_difference(&self, model: &str) -> Option<String> {
+        let models = self.0.read();
+        let renderings = models.get(model)?.values();
+        let latest = renderings
+            .flat_map(|known| known.differing_samples.values())
+            .max_by_key(|sample| sample.seen_at)?;
+        latest.is_recent().then(|| latest.difference.to_string())
     }
 
     /// How the hits of the model's renderings differ.
@@ -234,7 +272,37 @@ impl TokenizationAgreement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engines::Probe;
+    use crate::engines::{EngineAddressAndVersion, Probe};
+
+    fn note_differing_sample(agreement: &TokenizationAgreement) {
+        let engine =
+            EngineAddressAndVersion::new("127.0.0.1:1".parse().unwrap(), Default::default());
+        let difference = TokenMismatch::first(&[1], &[2], engine, String::new()).unwrap();
+        agreement.note_differing_sample("m", RenderingId::default(), "chat", difference);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn token_difference_expires_unless_it_recurs() {
+        let agreement = TokenizationAgreement::default();
+        for _ in 0..2 {
+            note_differing_sample(&agreement);
+            tokio::time::advance(DIFFERENCE_TTL / 2).await;
+            assert!(agreement.sample_difference("m").is_some());
+        }
+
+        tokio::time::advance(DIFFERENCE_TTL / 2).await;
+        assert_eq!(agreement.sample_difference("m"), None);
+    }
+
+    #[test]
+    fn token_difference_of_a_sample_ends_with_its_rendering() {
+        let agreement = TokenizationAgreement::default();
+        note_differing_sample(&agreement);
+
+        agreement.retain(|_, _| false);
+
+        assert_eq!(agreement.sample_difference("m"), None);
+    }
 
     #[test]
     fn matching_hits_do_not_clear_a_probe_mismatch() {

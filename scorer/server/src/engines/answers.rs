@@ -1,6 +1,7 @@
 //! Tracks whether engines answer the scorer's tokenize requests, for `kvatlas doctor` and the log.
 //! Engines that render prompts alike share one record.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use scorer_prompt::with_causes;
@@ -24,6 +25,8 @@ pub(crate) struct TokenizeFailure {
     reason: String,
     fault: PartyAtFault,
     asked_at: Instant,
+    /// The engine that was asked, if any. Its client is dropped when it restarts or leaves.
+    client: Option<Weak<TokenizeClient>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +44,12 @@ impl TokenizeFailure {
             reason: with_causes(error),
             fault: PartyAtFault::Query,
             asked_at: Instant::now(),
+            client: None,
         }
     }
 
     pub(crate) fn of_engine(
-        client: &TokenizeClient,
+        client: &Arc<TokenizeClient>,
         error: &TokenizeError,
         asked_at: Instant,
     ) -> Self {
@@ -60,7 +64,13 @@ impl TokenizeFailure {
             reason: format!("engine {}: {}", client.address(), with_causes(error)),
             fault,
             asked_at,
+            client: Some(Arc::downgrade(client)),
         }
+    }
+
+    fn is_of_past_engine(&self) -> bool {
+        let client = self.client.as_ref();
+        client.is_some_and(|client| client.strong_count() == 0)
     }
 }
 
@@ -68,7 +78,7 @@ impl TokenizeFailure {
 pub(crate) struct TokenizeHealth {
     pub(super) has_answered: bool,
     pub(crate) latency: TokenizeLatency,
-    /// Ends with the next answer.
+    /// Ends with the next answer, or with the run of its engine.
     failure: Option<TokenizeFailure>,
     misses: u32,
     /// When a client's prompt last got tokens.
@@ -86,7 +96,7 @@ impl TokenizeHealth {
         let is_over = self.has_answered
             && failure.fault != PartyAtFault::Engine
             && failure.asked_at.elapsed() >= MISSES_TTL;
-        (!is_over).then_some(failure.reason.as_str())
+        (!is_over && !failure.is_of_past_engine()).then_some(failure.reason.as_str())
     }
 
     pub(crate) fn note(&mut self, model: &str, answer: Result<(), TokenizeFailure>) {
@@ -126,11 +136,16 @@ impl TokenizeHealth {
 
     /// Probes are short and go to every engine, so they do not overrule what clients' prompts have shown.
     pub(crate) fn note_probes(&mut self, model: &str, answer: Result<(), TokenizeFailure>) {
+        let has_past_failure = self
+            .failure
+            .as_ref()
+            .is_some_and(TokenizeFailure::is_of_past_engine);
+
         if answer.is_ok() {
             self.has_answered = true;
             self.failure
                 .take_if(|failure| failure.fault != PartyAtFault::Query);
-        } else if !self.has_answered {
+        } else if !self.has_answered || has_past_failure {
             self.note(model, answer);
         }
     }

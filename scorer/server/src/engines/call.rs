@@ -29,8 +29,9 @@ pub enum TokenizeError {
     )]
     Unauthorized,
     #[error(
-        "it is {0}, and has no route that tokenizes such a request; start vLLM with \
-         --enable-scale-out. Images and other media need vLLM 0.32 or later"
+        "it is {0}, and has no route that tokenizes such a request. A vLLM 0.30 or later probably \
+         runs without --enable-scale-out, so start it with that flag. Otherwise the engine may lack \
+         the route for this API. Images and other media need vLLM 0.32 or later"
     )]
     NoEndpoint(Engine),
     #[error(

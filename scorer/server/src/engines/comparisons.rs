@@ -1,18 +1,14 @@
-//! Which requests' token ids are compared with an engine's, and the differences that were found.
+//! Which requests' token ids are compared with an engine's, and how a difference is described.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use common_server::metrics::{Counters, Registry};
-use parking_lot::Mutex;
 use proto_model::TokenId;
 use scorer_prompt::{Engine, LoadedModel};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 
-use super::agreement::{DIFFERENCE_TTL, model_entry};
 use crate::models::Models;
 
 /// An engine as a finding names it.
@@ -91,27 +87,13 @@ impl fmt::Display for TokenMismatch {
     }
 }
 
-#[derive(Debug)]
-struct SeenTokenMismatch {
-    difference: TokenMismatch,
-    seen_at: Instant,
-}
-
-impl SeenTokenMismatch {
-    fn if_recent(&self) -> Option<&TokenMismatch> {
-        (self.seen_at.elapsed() < DIFFERENCE_TTL).then_some(&self.difference)
-    }
-}
-
-/// Samples requests for comparison and records the results.
+/// Samples requests for comparison and counts the results.
 #[derive(Debug)]
 pub(crate) struct TokenComparisonSampler {
     share: f64,
     requests: AtomicU64,
     /// One comparison at a time.
     comparing: Semaphore,
-    /// The last difference of each model.
-    differences: Mutex<BTreeMap<String, SeenTokenMismatch>>,
     compared: Counters<1>,
 }
 
@@ -121,7 +103,6 @@ impl TokenComparisonSampler {
             share,
             requests: AtomicU64::new(0),
             comparing: Semaphore::new(1),
-            differences: Mutex::default(),
             compared: Counters::default(),
         }
     }
@@ -150,35 +131,6 @@ impl TokenComparisonSampler {
         self.comparing.try_acquire().ok()
     }
 
-    pub(crate) fn record_difference(&self, model: &str, difference: TokenMismatch) {
-        self.count("different");
-
-        let mut differences = self.differences.lock();
-        let is_logged = |before: &TokenMismatch| {
-            before.identified.version == difference.identified.version
-                && before.template == difference.template
-        };
-        let before = differences
-            .get(model)
-            .and_then(SeenTokenMismatch::if_recent);
-        if !before.is_some_and(is_logged) {
-            tracing::warn!(model, %difference, "the engine tokenizes a request differently from \
-                                                KVAtlas, so cached prefixes are missed");
-        }
-
-        differences.remove(model);
-        model_entry(&mut differences, model, || SeenTokenMismatch {
-            difference,
-            seen_at: Instant::now(),
-        });
-    }
-
-    pub(crate) fn difference(&self, model: &str) -> Option<String> {
-        let differences = self.differences.lock();
-        let seen = differences.get(model)?;
-        seen.if_recent().map(TokenMismatch::to_string)
-    }
-
     pub(crate) fn count(&self, result: &'static str) {
         self.compared.get_or_create(&[("result", result)]).inc();
     }
@@ -198,22 +150,6 @@ mod tests {
                 "{share}"
             );
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn token_difference_expires_unless_it_recurs() {
-        let identified =
-            EngineAddressAndVersion::new("127.0.0.1:1".parse().unwrap(), Engine::default());
-        let comparisons = TokenComparisonSampler::new(1.0);
-        for _ in 0..2 {
-            let difference = TokenMismatch::first(&[1], &[2], identified, String::new()).unwrap();
-            comparisons.record_difference("m", difference);
-            tokio::time::advance(DIFFERENCE_TTL / 2).await;
-            assert!(comparisons.difference("m").is_some());
-        }
-
-        tokio::time::advance(DIFFERENCE_TTL / 2).await;
-        assert_eq!(comparisons.difference("m"), None);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::described::{DescribedEngines, PoolMembership};
 use super::model_engine::ApiKeyPolicy;
 use super::names::ModelEngineGroup;
 use super::other_hashes::EnginesWithUnknownHashes;
+use super::publisher_clients::PublisherClients;
 use super::renderings::{Rendering, RenderingId, Renderings};
 use super::served::ServedModels;
 use super::template::ChatTemplateFingerprint;
@@ -46,6 +47,7 @@ pub struct Engines {
     unreported_blocks: RwLock<Arc<PublishersWithUnreportedBlocks>>,
     other_hashes: RwLock<Arc<EnginesWithUnknownHashes>>,
     adapters: RwLock<KnownAdapters>,
+    pub(super) publisher_clients: PublisherClients,
     pub(crate) older_pickers: OlderPickerSeenFlag,
     pub(crate) agreement: TokenizationAgreement,
     pub(crate) comparisons: TokenComparisonSampler,
@@ -61,6 +63,7 @@ impl Engines {
             unreported_blocks: RwLock::default(),
             other_hashes: RwLock::default(),
             adapters: RwLock::default(),
+            publisher_clients: PublisherClients::default(),
             peers: Arc::default(),
             older_pickers: OlderPickerSeenFlag::default(),
             agreement: TokenizationAgreement::default(),
@@ -81,7 +84,7 @@ impl Engines {
         found.extend(self.agreement.findings(model));
 
         if found.is_empty() {
-            return self.comparisons.difference(model);
+            return self.agreement.sample_difference(model);
         }
         Some(found.join("; "))
     }

@@ -131,6 +131,28 @@ async fn blocks_beyond_cache_capacity_lower_trust_and_name_the_setting() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn finding_about_reused_blocks_ends_with_the_engines_incarnation() {
+    // Findings belong to the process, and no other test has a cache of this size.
+    let size = CacheSize {
+        gpu_tokens: 4 * 99,
+        ..CacheSize::default()
+    };
+    let is_reported = || {
+        let mut all = common_server::diagnosis::current().into_iter();
+        all.any(|found| found.seen.contains("the 99 that fit"))
+    };
+    let world = sweeping(size, true).await;
+    store(&world, 0, 105).await;
+    store(&world, 1, 1).await;
+    assert!(is_reported());
+
+    // The sequence begins again.
+    store(&world, 0, 1).await;
+
+    assert!(!is_reported());
+}
+
+#[tokio::test(start_paused = true)]
 async fn sweep_is_logged_once_with_its_reason() {
     let (sender, log) = mpsc::sync_channel(1024);
     let _logging = tracing::subscriber::set_default(SweepLog(sender));

@@ -113,8 +113,8 @@ impl Engine {
                 })),
                 Err(TokenizeError::Unauthorized | TokenizeError::Status(StatusCode::FORBIDDEN)) => {
                     anyhow::bail!(
-                        "the engine wants a key: give its API key with --engine-key-file, or in the \
-                         variable {KEY_VARIABLE}"
+                        "the request was refused, so the engine probably wants a key: give its API key \
+                         with --engine-key-file, or in the variable {KEY_VARIABLE}"
                     )
                 }
                 Err(error @ TokenizeError::Call(EngineCallError::Connect(_))) => {
@@ -191,7 +191,10 @@ pub(super) async fn compare(
 
 fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKind>) -> Diagnosis {
     let advice = match tls_fault {
-        None => "is it vLLM's or SGLang's own address, without a proxy that closes this route?",
+        None => {
+            "check that the engine runs, that this is vLLM's or SGLang's own address, and that no proxy \
+             closes this route"
+        }
         Some(TlsFailureKind::Required) => "the port speaks TLS: write --engine https://HOST:PORT",
         Some(TlsFailureKind::WrongName) => {
             "give a name of the certificate with --engine-server-name"
@@ -228,10 +231,12 @@ fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosi
         ),
         expected: format!("the engine's {} tokens: {}", theirs.len(), around(theirs)),
         advice: if first == 0 || ours.len() == theirs.len() {
-            "is models[].source the directory that the engine serves (--model, --tokenizer)?"
+            "the tokenizer probably differs: check that models[].source is the directory that the engine \
+             serves (--model, --tokenizer). Otherwise compare the chat templates"
                 .to_owned()
         } else {
-            "does the engine run with another --chat-template or default chat_template_kwargs?"
+            "the chat template probably differs: compare the engine's --chat-template and default \
+             chat_template_kwargs with the model's settings. Otherwise check models[].source"
                 .to_owned()
         },
     }

@@ -8,6 +8,14 @@ use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 /// A replica that is older than this is reported, even if it counts as live.
 const AGE_LIMIT_MS: u64 = 10_000;
 
+const CHECK_TOKENIZER: &str = "check that models[].source has the engines' tokenizer, that \
+    models[].chat_template and chat_template_kwargs equal the engines' own, and that models[].server names \
+    no other version";
+
+const SEE_KNOWN_GAPS: &str = "see the known gaps in docs/guides/engines/kv-events.md";
+
+const FIX_ENGINES: &str = "fix the engines' error, so that they tokenize for KVAtlas";
+
 /// Checks that the scorer follows its stores, and that the index is not full.
 pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     let mut found = Vec::new();
@@ -64,8 +72,9 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
     }
 
     let mut advice =
-        "bring the store back (on Raft, kvatlas store status --at NODE shows its nodes); \
-                      until then the scorer uses the index that it has"
+        "if the store is down, bring the store back (on Raft, kvatlas store status --at NODE shows its \
+         nodes). Otherwise check the scorer's network path and credentials. Until then the scorer uses \
+         the index that it has"
             .to_owned();
     if state == ReplicaState::Starting {
         advice += ". If the store is an entry of scorer.stores, set its tls or redis there, not in the \
@@ -82,14 +91,14 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
     })
 }
 
-/// The finding for a replica whose store is sending.
+/// The finding for a replica whose connection to the store has no error.
 fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
     let seconds = age_ms / 1000;
     let seen = match state {
         ReplicaState::Starting => {
             format!("the scorer is loading the index, {seconds} s after its start")
         }
-        _ => format!("the scorer is {seconds} s behind its store, whose changes still arrive"),
+        _ => format!("the scorer is {seconds} s behind its store, and its connection has no error"),
     };
 
     Diagnosis {
@@ -99,8 +108,8 @@ fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
         seen,
         expected: "an index that is less than a few seconds old".to_owned(),
         advice:
-            "wait, if the scorer has just started or reconnected. Otherwise it cannot keep up: \
-                 give it more CPU, or more bandwidth to the store"
+            "wait, if the scorer has just started or reconnected. Otherwise it probably cannot keep \
+                 up: give it more CPU, or more bandwidth to the store"
                 .to_owned(),
     }
 }
@@ -186,7 +195,10 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
             level: Level::Warning,
             part: Part::Models,
             subject,
-            seen: "no tokenizer: only token ids and block keys can be scored".to_owned(),
+            seen: with_engine_error(
+                "no tokenizer: only token ids and block keys can be scored",
+                model,
+            ),
             expected: "a source for its tokenizer and chat template".to_owned(),
             advice: format!(
                 "--model {name}=DIRECTORY, or models[].source in the configuration; or {engines}"
@@ -196,7 +208,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
             level: Level::Warning,
             part: Part::Models,
             subject,
-            seen: error.to_owned(),
+            seen: with_engine_error(error, model),
             expected: "the tokens of its chats, from its files or from its engines".to_owned(),
             advice: format!("{engines}; until then chats are routed by their text"),
         },
@@ -204,7 +216,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
             level: Level::Error,
             part: Part::Models,
             subject,
-            seen: error.to_owned(),
+            seen: with_engine_error(error, model),
             expected: "a tokenizer and chat template that can be loaded".to_owned(),
             advice: format!(
                 "fix the reported problem, and the scorer retries with the next request for the \
@@ -224,7 +236,7 @@ fn engines_advice(model: &ModelInfo) -> String {
                (--endpoint) and scorer.engines.prompts is not false"
             .to_owned(),
         error if error == model.tokenizer_error => "fix the reported problem".to_owned(),
-        error => format!("let its engines tokenize, which fails ({error})"),
+        _ => FIX_ENGINES.to_owned(),
     }
 }
 
@@ -233,20 +245,24 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         return None;
     }
 
-    let check = "check that models[].source has the engines' tokenizer, that models[].chat_template and \
-                 chat_template_kwargs equal the engines' own, and that models[].server names no other version";
-    let compare = format!(
-        "`kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
-        model.name
-    );
+    // Only a comparison of tokens proves that they differ.
     let has_other_hits = model.token_difference.contains(scorer_server::OTHER_HITS);
+    let check = if has_other_hits {
+        format!(
+            "the likeliest cause of other hits is another tokenizer or chat template, so \
+             {CHECK_TOKENIZER}. Otherwise {SEE_KNOWN_GAPS}"
+        )
+    } else {
+        CHECK_TOKENIZER.to_owned()
+    };
 
     let (level, advice) = match model.engine_error.as_str() {
         "" if model.tokens_from_engines && has_other_hits => (
             Level::Error,
-            "where the engines give the tokens, the tokenizer is not the cause; check whether \
-             docs/reference/models.md lists this model and engine as exact"
-                .to_owned(),
+            format!(
+                "the engines give tokens of this model, so the tokenizer is an unlikely cause; check \
+                 whether docs/reference/models.md lists this model and engine as exact, and {SEE_KNOWN_GAPS}"
+            ),
         ),
         "" if model.tokens_from_engines => (
             Level::Warning,
@@ -254,21 +270,32 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
                 "these engines tokenize such requests for KVAtlas, which adds delay; to avoid it, {check}"
             ),
         ),
-        "" => (Level::Error, format!("{check}; {compare}")),
-        error => (
+        "" => (
             Level::Error,
-            format!("the engines cannot tokenize for KVAtlas instead ({error}); {check}"),
+            format!(
+                "{check}. `kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
+                model.name
+            ),
         ),
+        _ => (Level::Error, format!("{check}. Or {FIX_ENGINES}")),
     };
 
     Some(Diagnosis {
         level,
         part: Part::Models,
         subject: format!("model {}", model.name),
-        seen: model.token_difference.clone(),
+        seen: with_engine_error(&model.token_difference, model),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),
         advice,
     })
+}
+
+/// The error names an engine, so it is no part of the advice.
+fn with_engine_error(seen: &str, model: &ModelInfo) -> String {
+    match model.engine_error.as_str() {
+        error if error.is_empty() || error == seen => seen.to_owned(),
+        error => format!("{seen}. The engines cannot tokenize for KVAtlas instead ({error})"),
+    }
 }
 
 /// A configured model without engines that may be the same as `announced`. Engines often announce
@@ -346,6 +373,43 @@ mod tests {
 
         assert!(found[0].seen.contains("13 s behind"), "{found:?}");
         assert!(found[0].advice.contains("more CPU"), "{found:?}");
+    }
+
+    #[test]
+    fn other_hits_name_the_tokenizer_only_as_a_possible_cause() {
+        let advice = |difference: &str| {
+            let model = ModelInfo {
+                token_difference: difference.to_owned(),
+                ..Default::default()
+            };
+            different_tokens(&model).unwrap().advice
+        };
+
+        let of_hits = advice(scorer_server::OTHER_HITS);
+        assert!(of_hits.starts_with("the likeliest cause"), "{of_hits}");
+        assert!(of_hits.contains("known gaps"), "{of_hits}");
+        assert!(advice("token 3 of a request is 7").starts_with("check that"));
+    }
+
+    #[test]
+    fn engine_error_is_seen_and_stays_out_of_the_advice() {
+        let stats = StatsResponse {
+            models: vec![ModelInfo {
+                token_difference: "token 3 of a request is 7".to_owned(),
+                engine_error: "engine 10.0.0.1:8000: no route".to_owned(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+
+        let found = models(&stats);
+
+        assert_eq!(found.len(), 2, "{found:?}");
+        for finding in found {
+            assert!(finding.seen.contains("10.0.0.1:8000"), "{finding:?}");
+            assert!(finding.advice.ends_with(FIX_ENGINES), "{finding:?}");
+            assert!(!finding.advice.contains("10.0.0.1"), "{finding:?}");
+        }
     }
 
     #[test]

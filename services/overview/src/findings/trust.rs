@@ -19,8 +19,8 @@ const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, su
     the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \
     modelServers.replayPort)";
 
-const SWITCH_FORMAT: &str = "KVAtlas cannot learn this cache, because the store's format has not \
-    switched, or the scorer is of an older release. Upgrade all processes, and \
+const SWITCH_FORMAT: &str = "KVAtlas is not learning this cache. Probably the store's format has not \
+    switched, or else the scorer is of an older release. Upgrade all processes, and \
     run them without store.keep_format";
 
 pub(super) fn diagnose(
@@ -73,8 +73,8 @@ fn lack_of_trust(
         ),
         TrustReason::MissingGroup => (
             "all of the engine's KV events, or the KV-cache groups of its model's other engines",
-            "if this lasts while the engine serves long prompts, it has fewer groups. Restart it, so \
-             that KVAtlas gets all its events",
+            "if this lasts while the engine serves long prompts, it probably has fewer groups. Restart \
+             it, so that KVAtlas gets all its events",
         ),
 
         // The first six have findings of their own, and the others need no operator.
@@ -150,7 +150,7 @@ fn avoidable_loss(subject: &str, context: &PublisherDiagnosticEvidence<'_>) -> O
     }
 
     if has_replay && context.with_losses.contains(subject) {
-        let seen = "trust suspect: KV events were lost, and its replay did not reach back to them";
+        let seen = "trust suspect: KV events were lost, and its replay did not return them";
         let advice = format!(
             "{TRUST_RETURNS}. If this recurs, look for outages of the ingestors, the store or the network"
         );
@@ -182,8 +182,8 @@ fn stays_suspect(
     if !has_replay {
         advice = format!("{advice}. {ADD_REPLAY}");
     }
-    let seen = "trust suspect: its connection was renewed, what it sent contradicts itself, or the store \
-        was full or restored";
+    let seen = "trust suspect: its KV events may be incomplete. Possible causes are that its connection \
+        was renewed, that its events contradict each other, or that the store was full or restored";
     Some(warning(subject, seen, NO_GAP, &advice))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_api::v1::Trust;
 use proto_api::{Input, ScoreQuery, v1};
-use proto_model::{Command, Medium};
+use proto_model::{Change, Command, Medium};
 use scorer_server::EngineSettings;
 
 use super::described::{difference, until};
@@ -101,13 +101,72 @@ async fn races_evictions_and_missed_events_are_not_token_differences() {
     unheard.prediction.as_mut().unwrap().exact = false;
     let mut elsewhere = decision(0, 816, 7);
     elsewhere.result.as_mut().unwrap().served_by = "10.0.0.2:8000".to_owned();
+    let mut of_token_ids = decision(0, 816, 7);
+    of_token_ids.prediction.as_mut().unwrap().api.clear();
     let control = decision(0, 816, 7);
 
-    let harmless = [raced, evicted, unheard, elsewhere].map(|decision| (decision, false));
+    let harmless =
+        [raced, evicted, unheard, elsewhere, of_token_ids].map(|decision| (decision, false));
     for (decision, differs) in harmless.into_iter().chain([(control, true)]) {
         world.scorer.report(vec![decision.clone(); 20]);
         tokio::time::sleep(Duration::from_millis(1500)).await;
         assert_eq!(!difference(&world).is_empty(), differs, "{decision:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn block_evicted_during_the_request_is_not_a_token_difference() {
+    let (world, evicted) = world().await;
+    let space = space("m", None, 16);
+    let Change::Stored { blocks, .. } = stored(&space, &tokens(1, 16), Medium::Gpu) else {
+        panic!("no store");
+    };
+    let eviction = Change::Removed {
+        medium: Medium::Gpu,
+        group: 0,
+        hashes: vec![blocks[0].hash],
+    };
+    world
+        .publish(&publisher(ENGINE, 0), &space, vec![eviction])
+        .await;
+
+    for (predicted, reported) in [(0, 816), (816, 0)] {
+        for (key, differs) in [(evicted, false), (7, true)] {
+            let mut decision = decision(predicted, reported, key);
+            decision.result.as_mut().unwrap().duration_us = Some(3_600_000_000);
+            let trace = v1::PrefixTrace {
+                last_held_key: Some(key),
+                ..Default::default()
+            };
+            decision.trace = trace.encoded().into();
+
+            world.scorer.report(vec![decision; 20]);
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            assert_eq!(!difference(&world).is_empty(), differs, "{reported} {key}");
+        }
+        world.scorer.report(vec![decision(816, 816, 7); 16]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_adapter_is_not_a_token_difference() {
+    let (world, _) = world().await;
+    let space = space("m", Some("sql"), 16);
+    let blocks = stored(&space, &tokens(1, 16), Medium::Gpu);
+    world
+        .publish(&publisher(ENGINE, 0), &space, vec![blocks])
+        .await;
+
+    // Stale blocks explain a shorter hit, and no longer one.
+    for (predicted, reported, differs) in [(816, 0, false), (0, 816, true)] {
+        let of_adapter = v1::Decision {
+            model: "sql".to_owned(),
+            ..decision(predicted, reported, 7)
+        };
+
+        world.scorer.report(vec![of_adapter; 20]);
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        assert_eq!(!difference(&world).is_empty(), differs, "{reported}");
     }
 }
 

@@ -334,6 +334,54 @@ async fn hung_engine_tokenization_fails_no_query_and_gets_bounded_prompts() {
     }
 }
 
+/// Asks for a prompt that only a render route can tokenize, until its failure is reported.
+async fn ask_without_render_routes(world: &World, engine: &RenderingEngine) {
+    let body =
+        json!({"messages": [{"role": "user", "content": "hi"}], "truncate_prompt_tokens": 9});
+    let query = ScoreQuery::new("m", Input::Chat(body.to_string().into()));
+    engine.state().refusal = Some(("/render", StatusCode::NOT_FOUND));
+    for _ in 0..3 {
+        assert!(world.score(query.clone()).await.is_err());
+    }
+
+    sleep(Duration::from_secs(2)).await;
+    let error = model_info(world).engine_error;
+    assert!(error.contains("--enable-scale-out"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_error_ends_when_the_pools_engine_restarts_with_render_routes() {
+    let engines = start_fleet::<1>().await;
+    let world = left_to(&engines).await;
+    ask_without_render_routes(&world, &engines[0]).await;
+
+    engines[0].state().refusal = None;
+    engines[0].state().run += 1;
+    deploy(&world, &engines).await;
+
+    assert_eq!(model_info(&world).engine_error, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_error_ends_when_events_show_a_restart_outside_any_pool() {
+    let [engine] = start_fleet().await;
+    let world = world(false, super::settings()).await;
+    for seed in 0..2 {
+        publish(&world, engine.address, &tokens(seed, 16)).await;
+    }
+    ask_without_render_routes(&world, &engine).await;
+
+    engine.state().refusal = None;
+    let (at, space) = (
+        publisher(&engine.address.to_string(), 0),
+        space("m", None, 16),
+    );
+    world.publish_at(&at, &space, 0, Vec::new()).await;
+    sleep(Duration::from_secs(2)).await;
+
+    assert_eq!(model_info(&world).engine_error, "");
+}
+
 #[tokio::test(start_paused = true)]
 async fn hung_engine_is_avoided_after_one_prompt() {
     let engines = start_fleet::<2>().await;

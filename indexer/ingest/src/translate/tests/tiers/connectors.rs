@@ -255,3 +255,34 @@ fn offloaded_sliding_window_block_may_precede_its_gpu_block() {
 
     assert_eq!(pipeline.keys_on(Medium::Cpu).len(), 2);
 }
+
+#[test]
+fn tier_finding_ends_when_gpu_only_is_set() {
+    let mut pipeline = with_gpu_block(4);
+    for payload in recorded("sha256_cbor") {
+        pipeline.send_payload(&payload);
+    }
+    pipeline.only_finding();
+
+    let gpu_only = ModelSettings {
+        gpu_only: true,
+        ..ModelSettings::new("m")
+    };
+    let model = Models::new(&[gpu_only]).resolve("m");
+    pipeline.translator.set_model(model, &pipeline.context);
+
+    assert_eq!(pipeline.context.findings.list(), []);
+}
+
+#[test]
+fn tier_finding_ends_when_the_engine_restarts() {
+    let mut pipeline = with_gpu_block(4);
+    for payload in recorded("sha256_cbor") {
+        pipeline.send_payload(&payload);
+    }
+    pipeline.only_finding();
+
+    run(&mut pipeline.translator, &pipeline.context, 0, &[]);
+
+    assert_eq!(pipeline.context.findings.list(), []);
+}

@@ -1,0 +1,62 @@
+//! The tokenize clients of the engines that are in no pool. Such an engine gets no probes, so only its
+//! KV events show a restart.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use common_engine::EngineLocation;
+use parking_lot::Mutex;
+use proto_model::Incarnation;
+use tokio::time::Instant;
+
+use super::clients::{RECHECK_INTERVAL, TokenizeClient};
+use super::registry::Engines;
+use crate::view::IndexReadView;
+
+#[derive(Debug, Default)]
+pub(super) struct PublisherClients(Mutex<HashMap<SocketAddr, PublisherClient>>);
+
+#[derive(Debug)]
+struct PublisherClient {
+    client: Arc<TokenizeClient>,
+    made_at: Instant,
+    /// Of the engine's ranks, when the client was made.
+    incarnations: Vec<Incarnation>,
+}
+
+impl Engines {
+    pub(crate) fn publisher_client(&self, address: SocketAddr) -> Arc<TokenizeClient> {
+        let mut clients = self.publisher_clients.0.lock();
+        let known = clients.entry(address).or_insert_with(|| {
+            let mut location = EngineLocation::of(address);
+            location.url.scheme = self.settings.scheme.into();
+            location.server_name.clone_from(&self.settings.server_name);
+
+            PublisherClient {
+                client: Arc::new(TokenizeClient::new(location, self.key.clone(), None)),
+                made_at: Instant::now(),
+                incarnations: self.incarnations_at(address),
+            }
+        });
+        Arc::clone(&known.client)
+    }
+
+    /// Forgets what is known of the engines that have restarted, or may have restarted unseen.
+    pub(super) fn drop_stale_publisher_clients(&self) {
+        self.publisher_clients.0.lock().retain(|address, known| {
+            known.made_at.elapsed() < RECHECK_INTERVAL
+                && known.incarnations == self.incarnations_at(*address)
+        });
+    }
+
+    /// Events may name an engine without its port.
+    fn incarnations_at(&self, address: SocketAddr) -> Vec<Incarnation> {
+        let view = IndexReadView::of(&self.replicas);
+        let with_port = view.incarnations_at(&address.to_string());
+        if with_port.is_empty() {
+            return view.incarnations_at(&address.ip().to_string());
+        }
+        with_port
+    }
+}
