@@ -10,6 +10,7 @@ mod dashboard;
 mod demo;
 mod engine_tls;
 mod epp;
+mod failing_calls;
 mod gateway;
 mod guard;
 mod hybrid;

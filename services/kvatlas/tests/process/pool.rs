@@ -123,6 +123,30 @@ fn engines_loads_are_read_over_tls() {
 }
 
 #[test]
+fn doctor_merges_the_findings_of_dead_engines_and_lists_each_on_request() {
+    let dead = [(); 6].map(|()| free_address());
+    let args = Vec::from_iter(dead.iter().flat_map(|address| ["--endpoint", address]));
+    let gateway = start(Role::Gateway, &args);
+    let doctor = |flags: &[&str]| {
+        let output = run(&[&["doctor", "--http", &gateway.http()], flags].concat());
+        text(&output.stdout)
+    };
+    let silent = |printed: &str| printed.matches("accepts no connections").count();
+
+    let each = wait_for("finding for each engine", || {
+        Some(doctor(&["--all"])).filter(|printed| silent(printed) == dead.len())
+    });
+    let merged = doctor(&[]);
+
+    assert!(dead.iter().all(|address| each.contains(address)), "{each}");
+    assert_eq!(silent(&merged), 1, "{merged}");
+    assert!(
+        merged.contains(" and 3 more\n") && merged.contains("kvatlas doctor --all"),
+        "{merged}"
+    );
+}
+
+#[test]
 fn empty_list_of_engines_is_refused_as_empty() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let setting = format!("epp.manifests=[{}]", file.path().display());
