@@ -187,9 +187,9 @@ access:
   # The chart generates the certificate and tokens once, and keeps them in the Secret RELEASE-access.
   # To use your own, name a Secret of the same form (docs/guides/deploy/security.md#secure-a-helm-release).
   secret: ""
-  # Set this with Argo CD or `helm template`, where the chart cannot see that Secret. A Job then
-  # fills it once (docs/reference/helm-chart.md#argo-cd-and-helm-template).
-  job: false
+  # Where the chart cannot see that Secret, a Job can fill it once. null uses the Job under Argo CD.
+  # Set true with `helm template` (docs/reference/helm-chart.md#argo-cd-and-helm-template).
+  job: null
   # Service accounts as clients, with their permissions: {monitoring/grafana: ask}. With `secret`, list
   # them there too.
   serviceAccounts: {}

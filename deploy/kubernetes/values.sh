@@ -36,9 +36,9 @@ gives frontend=gateway,httpRoute.inferenceGatewayName=mine Error frontEnd infere
 gives image.repository=registry:5000/kvatlas 'image: registry:5000/kvatlas:'
 gives image.repository=registry/kvatlas:1 'set image.tag'
 gives frontEnd=gateway,httpRoute.create=true 'needs frontEnd=picker'
-gives monitoring.enabled=true 'service=~\"q-(' 'release: "q"' '!job=' '!not_found|'
+gives monitoring.enabled=true 'service=~\"q-(' '"release":"q"' '!job=' '!not_found|'
 VALUES=../chart/examples/index-service.yaml gives access.enabled=true,monitoring.enabled=true 'invalid_argument|not_found|'
-gives monitoring.enabled=true,size=replicated 'absent(up{namespace=\"' 'service=\"q-store\"} == 1)'
+gives monitoring.enabled=true,size=replicated 'absent(up{namespace=\"' 'service=\"q-store\"} == 1 unless'
 gives frontEnd=gateway 'epp.pool.selector={"app":"engine"}' 'resources: [pods]' tcp://q-events.
 gives frontEnd=gateway,discovery=dns q-engines:8000 'automountServiceAccountToken: false'
 gives 'frontEnd=gateway,config.epp.endpoints={a:1}' 'automountServiceAccountToken: false'
@@ -215,9 +215,15 @@ template_gives network-policy networkPolicy.operators=null \
   $'# each other\n    - podSelector:\n        matchLabels: {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: "q"}\n  - ports:' \
   'policyTypes: [Ingress]' '!grpc-store' '!port: http'
 
+# Argo CD names the cluster's kinds, and gets the Job by default. Plain `helm template` gets the credentials.
+KUBERNETES=1.31.0 template_gives access access.secret= 'kind: Job'
+KUBERNETES=1.31.0 template_gives access access.secret=,access.job=false tls.key: '!kind: Job'
+template_gives access access.secret= tls.key: '!kind: Job'
+
 # The objects that Argo CD compares: all but its hooks.
 compared() {
-  "${HELM:-helm}" template q ../chart --set image.repository=kvatlas,modelServers.matchLabels.app=engine,access.job=true |
+  "${HELM:-helm}" template q ../chart --api-versions apps/v1/Deployment \
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine |
     awk '/^---$/ { is_hook = 0 } /argoproj.io\/hook/ { is_hook = 1 } !is_hook'
 }
 diff <(compared) <(compared) || { echo "two renderings of the same values differ" >&2; exit 1; }

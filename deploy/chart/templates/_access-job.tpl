@@ -1,10 +1,19 @@
 {{/*
+Whether the Job is used where the chart cannot see the cluster's Secrets. Unless `access.job` says so, it is
+used if Helm was told the cluster's kinds, as by Argo CD. Plain `helm template` knows no kinds, and keeps the
+credentials in its output: that output may be read for them, or be applied without the right to create Roles.
+*/}}
+{{- define "kvatlas.usesAccessJob" -}}
+{{- if kindIs "bool" .Values.access.job }}
+{{- if .Values.access.job }}true{{ end }}
+{{- else if or .Values.access.job (.Capabilities.APIVersions.Has "apps/v1/Deployment") }}true{{ end }}
+{{- end }}
+
+{{/*
 Fills the Secret RELEASE-access where the chart cannot see whether it has credentials already.
 Each rendering puts new ones into a seed, and a Job copies them only into an empty Secret.
 
 The seed and the Job are hooks, which Argo CD leaves out of its comparison. Their waves come before the pods'.
-
-It takes `access.job`, because an older image lacks the command, and not every installer may create Roles.
 */}}
 {{- define "kvatlas.accessJob" -}}
 {{- $name := include "kvatlas.access" . -}}

@@ -18,7 +18,7 @@ metadata:
   {{- /* No hook, because Argo CD would prune the Secret. */}}
   annotations:
     helm.sh/resource-policy: keep
-{{- if .Values.access.job }}
+{{- if include "kvatlas.usesAccessJob" . }}
     argocd.argoproj.io/sync-wave: "-2"
 ---
 {{ include "kvatlas.accessJob" . }}
