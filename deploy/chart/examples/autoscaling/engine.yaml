@@ -26,6 +26,8 @@ spec:
         - Qwen/Qwen3-32B
         - --port=8000
         - --enable-prompt-tokens-details
+        # Lets KVAtlas ask for a prompt's tokens, which some models need.
+        - --enable-scale-out
         # By default, SIGTERM aborts the answers that are still running.
         - --shutdown-timeout=180
         - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'

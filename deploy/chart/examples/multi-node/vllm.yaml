@@ -19,7 +19,7 @@ spec:
         - name: vllm
           image: &image vllm/vllm-openai:v0.32.0
           # The default of one API server for each rank makes /metrics slow. Workers refuse the flag.
-          command: [sh, -c, 'exec vllm serve "$@" --port=8000 --api-server-count=4 --enable-prompt-tokens-details', sh]
+          command: [sh, -c, 'exec vllm serve "$@" --port=8000 --api-server-count=4 --enable-prompt-tokens-details --enable-scale-out', sh]
           args: &args
           - deepseek-ai/DeepSeek-V3
           - --enable-expert-parallel

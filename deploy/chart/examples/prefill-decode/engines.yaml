@@ -26,6 +26,7 @@ spec:
         - Qwen/Qwen3-32B
         - --port=8000
         - --enable-prompt-tokens-details
+        - --enable-scale-out
         - --shutdown-timeout=180
         - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
         - '--kv-transfer-config={"kv_connector":"NixlConnector","kv_role":"kv_producer"}'
@@ -83,6 +84,7 @@ spec:
         - Qwen/Qwen3-32B
         - --port=8000
         - --enable-prompt-tokens-details
+        - --enable-scale-out
         - --shutdown-timeout=180
         - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
         - '--kv-transfer-config={"kv_connector":"NixlConnector","kv_role":"kv_consumer"}'
