@@ -14,11 +14,11 @@ use tonic::{Code, Status};
 use crate::chains::{self, PublisherChainRecords};
 use crate::client::{Client, is_transport_error, matched};
 use crate::findings::FindingsRecorder;
-use crate::fleet::{self, POPULATION, UNIQUE_PROMPTS, unique};
+use crate::fleet::{self, FLEET_MIN, POPULATION, UNIQUE_PROMPTS, unique};
 use crate::incarnations::{IncarnationsShownByScorer, ObservedIncarnations};
 use crate::uptime::ProcessUptimeTracker;
 
-/// Between two queries.
+/// Between two queries. The answers of a larger fleet are longer, and so is the pause.
 const PAUSE: Duration = Duration::from_millis(4);
 
 /// How many incarnations before the current one are queried.
@@ -50,8 +50,9 @@ impl ScorerInvariantChecker {
     /// Runs until aborted.
     pub(crate) async fn run(mut self) {
         let mut seen = self.new_process();
+        let pause = PAUSE * (self.engine_incarnations.len() / FLEET_MIN) as u32;
         loop {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(pause).await;
             if self.starts.load(Ordering::SeqCst) != seen.starts {
                 seen = self.new_process();
             }
@@ -133,7 +134,7 @@ impl ScorerInvariantChecker {
     }
 
     async fn check_incarnation(&mut self, seen: &mut LastScorerReport) -> Result<(), Status> {
-        let engine = self.random.random_range(0..self.engine_incarnations.len());
+        let engine = self.random.random_range(0..FLEET_MIN);
         let current = self.engine_incarnations[engine].load(Ordering::Acquire);
         let back = self.random.random_range(0..=EARLIER_INCARNATIONS);
         let incarnation = current.saturating_sub(back).max(1);

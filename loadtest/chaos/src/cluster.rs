@@ -21,9 +21,9 @@ use crate::api_server::ApiServer;
 use crate::fleet::{ENGINES, Fleet, MODEL};
 use crate::links::{FaultInjectingNetwork, NetworkParty};
 use crate::member::{CLOCK_VARIABLE, ProcessUnderTest};
-use crate::scenario::Scenario;
+use crate::scenario::{CUT_OFF_ENGINE, LARGE_MODEL, Scenario};
 use crate::warm::{self, WarmEngine};
-use crate::{Backend, Settings};
+use crate::{Backend, Settings, chains};
 
 const SCORERS: usize = 2;
 
@@ -108,6 +108,11 @@ impl SystemUnderTest {
         Ok(cluster)
     }
 
+    /// The token with which the roles and the operator call the scorers.
+    pub(crate) fn token_file(&self) -> &Path {
+        &self.api_server.roles_token
+    }
+
     /// Where clients find the store.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let proxies = self.nodes.iter().map(|node| &node.proxy);
@@ -154,7 +159,12 @@ impl SystemUnderTest {
         })];
         for (number, ports) in fleet.ports.iter().enumerate() {
             let (mut events, mut replay) = (ports.events, ports.replay);
-            if self.settings.scenario == Scenario::SilentEngines {
+            let has_proxy = match self.settings.scenario {
+                Scenario::SilentEngines => number < ENGINES,
+                Scenario::LastingFault => number == CUT_OFF_ENGINE,
+                _ => false,
+            };
+            if has_proxy {
                 for port in [&mut events, &mut replay] {
                     let proxy = self
                         .links
@@ -207,16 +217,24 @@ impl SystemUnderTest {
         Ok(())
     }
 
-    /// Lets the ingestors describe the anchor to the scorers, and the scorers ask each other.
+    /// Lets every process report to the scorers, as in the chart. The ingestors also describe the anchor.
     fn connect_roles(&mut self, anchor: &str) {
-        let scorers = Vec::from_iter(self.scorers.iter().map(|scorer| loopback(scorer.grpc)));
-        let settings = json!({
-            "epp": {"endpoints": [anchor], "scorers": scorers},
-            "access": {"token_file": self.api_server.roles_token},
-        });
+        let reporting = self.reporting_settings();
         for member in self.roles() {
-            member.server.set(settings.clone());
+            member.server.set(reporting.clone());
+            member.server.set(json!({"epp": {"endpoints": [anchor]}}));
         }
+
+        if self.settings.backend == Backend::Raft {
+            for node in &mut self.nodes {
+                node.member.server.set(reporting.clone());
+            }
+        }
+    }
+
+    fn reporting_settings(&self) -> Value {
+        let scorers = Vec::from_iter(self.scorers.iter().map(|scorer| loopback(scorer.grpc)));
+        json!({"epp": {"scorers": scorers}, "access": {"token_file": self.token_file()}})
     }
 
     async fn prepare_standalone(&mut self, ingest: &Value) -> Result<()> {
@@ -235,7 +253,14 @@ impl SystemUnderTest {
     fn add_scorer(&mut self, mut server: Server) {
         server.set(json!({"scorer": {"index_memory": "256MiB"}}));
         self.api_server.protect(&mut server);
-        server.set(json!({"models": [{"name": MODEL, "source": TOKENIZER}]}));
+
+        // A model without a tokenizer would be a finding.
+        let mut models = vec![MODEL, warm::MODEL, chains::MODEL];
+        if self.settings.injects(Scenario::StoreFull) {
+            models.push(LARGE_MODEL);
+        }
+        let with_source = |name| json!({"name": name, "source": TOKENIZER});
+        server.set(json!({"models": Vec::from_iter(models.into_iter().map(with_source))}));
 
         let grpc = server.address(Port::Grpc).port();
         let member = ProcessUnderTest::new(

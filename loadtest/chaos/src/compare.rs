@@ -60,7 +60,7 @@ pub(crate) async fn compare(world: &ChaosTestbed, name: &str, mut client: Client
 
 async fn truths(world: &ChaosTestbed) -> Vec<ExpectedCache> {
     let mut truths = Vec::new();
-    for number in 0..=ENGINES {
+    for number in 0..world.fleet.size() {
         let engine = world.fleet.engine(number).await;
         truths.push(ExpectedCache {
             address: engine.address.clone(),
@@ -149,7 +149,7 @@ async fn compare_prompts(
         };
         let rows = answer.endpoints.into_iter();
         let mut rows: BTreeMap<_, _> = rows.map(|row| (row.address, row.matched_blocks)).collect();
-        for number in 0..=ENGINES {
+        for number in 0..world.fleet.size() {
             let engine = world.fleet.engine(number).await;
             let (address, truth) = (&engine.address, engine.holds(prompt));
             let seen = rows.remove(address).unwrap_or(0) as usize;

@@ -25,6 +25,8 @@ pub(crate) struct RunRecord {
     /// The first violations, each with its time, step and rule.
     pub(crate) violations: Vec<String>,
     pub(crate) more_violations: usize,
+    /// For each diagnosed fault, its step and what `doctor` said.
+    pub(crate) diagnoses: Vec<String>,
     pub(crate) counts: BTreeMap<&'static str, u64>,
     pub(crate) longest: BTreeMap<&'static str, Duration>,
 }
@@ -39,6 +41,7 @@ impl RunRecord {
             violations_by_rule: BTreeMap::new(),
             violations: Vec::new(),
             more_violations: 0,
+            diagnoses: Vec::new(),
             counts: BTreeMap::new(),
             longest: BTreeMap::new(),
         }
@@ -84,6 +87,12 @@ impl FindingsRecorder {
         } else {
             run.more_violations += 1;
         }
+    }
+
+    pub(crate) fn diagnosed(&self, what: &str) {
+        let mut run = self.run.lock();
+        let line = format!("step `{}`: {what}", run.step);
+        run.diagnoses.push(line);
     }
 
     pub(crate) fn count(&self, name: &'static str, more: u64) {

@@ -23,6 +23,13 @@ pub(crate) const MODEL: &str = "chaos";
 /// one prompt at the start and then stays idle. Only the anchor has an HTTP port.
 pub(crate) const ENGINES: usize = 6;
 
+/// The bounds of `--engines`. The engines after the anchor are nearly idle, and never restart.
+pub(crate) const FLEET_MIN: usize = ENGINES + 1;
+pub(crate) const FLEET_MAX: usize = 1000;
+
+/// Between two steps of a nearly idle engine, on average.
+const IDLE_PAUSE: Duration = Duration::from_secs(30);
+
 /// Blocks that an engine's cache holds.
 const CAPACITY: usize = 192;
 
@@ -70,12 +77,12 @@ impl Fleet {
     ) -> Result<Self> {
         let mut fleet = Self {
             ports: Vec::new(),
-            incarnations: (0..=ENGINES).map(|_| AtomicU32::new(1)).collect(),
+            incarnations: (0..settings.engines).map(|_| AtomicU32::new(1)).collect(),
             engines: Vec::new(),
             working: watch::Sender::new(false),
             drivers: JoinSet::new(),
         };
-        for number in 0..=ENGINES {
+        for number in 0..settings.engines {
             let [events, replay] = free_ports().await?;
             let ports = Ports { events, replay };
             let engine = Engine::bind(ports, number, MODEL, CAPACITY, REPLAY_STEPS).await?;
@@ -85,12 +92,20 @@ impl Fleet {
         let with_names = serve_names(&mut fleet.drivers).await?;
         fleet.engine(ENGINES).await.address = with_names.to_string();
         fleet.engine(ENGINES).await.run(&anchor()).await?;
-        for number in 0..ENGINES {
+
+        let mut random = SmallRng::seed_from_u64(seed);
+        for number in FLEET_MIN..settings.engines {
+            let first_prompt = POPULATION.draw(&mut random);
+            fleet.engine(number).await.run(&first_prompt).await?;
+        }
+
+        for number in (0..settings.engines).filter(|number| *number != ENGINES) {
             let (engine, working) = (
                 Arc::clone(&fleet.engines[number]),
                 fleet.working.subscribe(),
             );
             let pace = match settings.events_per_second {
+                _ if number > ENGINES => EngineWorkRate::MeanPause(IDLE_PAUSE),
                 Some(all) => EngineWorkRate::EventsPerSecond(all as f64 / ENGINES as f64),
                 None => EngineWorkRate::MeanPause(PAUSE * settings.pause_factor),
             };
@@ -98,6 +113,10 @@ impl Fleet {
             fleet.drivers.spawn(driver);
         }
         Ok(fleet)
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.engines.len()
     }
 
     pub(crate) fn resume(&self) {
@@ -119,7 +138,7 @@ impl Fleet {
 
     /// Makes every engine publish a message, the anchor too.
     pub(crate) async fn publish_everywhere(&self) -> Result<()> {
-        for number in 0..=ENGINES {
+        for number in 0..self.size() {
             let mut engine = self.engine(number).await;
             let prompt = unique(number, engine.incarnation, UNIQUE_PROMPTS);
             if engine.holds(&prompt) == prompt.blocks() {
@@ -185,7 +204,8 @@ async fn drive(
 
 /// Returns the number of block events.
 async fn step(engine: &mut Engine, number: usize, random: &mut SmallRng) -> Result<u64> {
-    if random.random_ratio(1, 8) {
+    // Unique prompts at every engine of a large fleet would make the comparison slow.
+    if number < ENGINES && random.random_ratio(1, 8) {
         let which = random.random_range(0..UNIQUE_PROMPTS);
         engine.run(&unique(number, engine.incarnation, which)).await
     } else if random.random_ratio(1, 500) {

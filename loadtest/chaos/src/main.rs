@@ -17,6 +17,7 @@
 //! | I26 readiness | a ready scorer answers text and a model's second name as the scorer that ran before it |
 //! | I27 recovery | every process becomes ready and writes again; at the end every other endpoint is `exact`, except after `store-lost` |
 //! | I28 shortage | an overloaded scorer answers a part in time and refuses the rest; a store that is full or has slow disks goes on |
+//! | diagnosis | while one fault lasts, the first finding of `kvatlas doctor` names it in a short text; at the end no finding remains |
 //!
 //! With Raft, four writers also append through the Store API. Every connection to a node goes through
 //! a proxy that can hold, cut, delay or misdirect it.
@@ -28,6 +29,8 @@ mod churn;
 mod client;
 mod cluster;
 mod compare;
+mod diagnosis;
+mod doctor;
 mod findings;
 mod fleet;
 mod incarnations;
@@ -52,7 +55,8 @@ use anyhow::{Result, bail};
 use clap::{Parser, ValueEnum};
 use loadtest_testbed::until_interrupted;
 
-use crate::scenario::Scenario;
+use crate::fleet::{FLEET_MAX, FLEET_MIN};
+use crate::scenario::{LastingFault, Scenario};
 
 /// The exit code of a scenario that this machine cannot run.
 const SKIPPED: u8 = 77;
@@ -64,6 +68,11 @@ async fn main() -> Result<ExitCode> {
     let (scenario, backend) = (name(&settings.scenario), name(&settings.backend));
     if !settings.scenario.fits(settings.backend) {
         bail!("{scenario} makes no sense on {backend}");
+    }
+    if let Some(fault) = settings.fault
+        && !(settings.scenario == Scenario::LastingFault && fault.fits(settings.backend))
+    {
+        bail!("{scenario} on {backend} has no fault {}", name(&fault));
     }
     if settings.scenario == Scenario::Churn {
         until_interrupted(Box::pin(churn::run(&settings))).await?;
@@ -98,6 +107,12 @@ pub(crate) struct Settings {
     /// What keeps the index.
     #[arg(long, default_value = "raft")]
     pub(crate) backend: Backend,
+    /// The fault of lasting-fault; default: consecutive seeds take the faults in turn.
+    #[arg(long)]
+    pub(crate) fault: Option<LastingFault>,
+    /// The size of the fleet. Six engines are busy, and the others are nearly idle.
+    #[arg(long, default_value_t = FLEET_MIN, value_parser = fleet_size)]
+    pub(crate) engines: usize,
     /// The kvatlas binary; default: the one beside this program.
     #[arg(long, default_value_os_t = beside_this_program(), value_parser = binary)]
     pub(crate) kvatlas: PathBuf,
@@ -120,7 +135,8 @@ pub(crate) struct Settings {
     #[arg(long = "deadline-seconds", default_value = "2", value_parser = seconds)]
     pub(crate) deadline: Duration,
     /// Ends the long faults after this time; default: each outlasts the caches and
-    /// timers that it concerns.
+    /// timers that it concerns. With this option, only lasting-fault and
+    /// store-outage wait until doctor names their fault.
     #[arg(long = "fault-seconds", value_parser = seconds)]
     pub(crate) fault_limit: Option<Duration>,
     /// Before the comparison, one engine loses its blocks without a word: every run
@@ -139,7 +155,7 @@ pub(crate) struct Settings {
     /// default: snapshots keep the log short.
     #[arg(long)]
     pub(crate) log_entries: Option<u64>,
-    /// Say every step.
+    /// Say every step, and print doctor's text for each diagnosed fault.
     #[arg(long, short)]
     pub(crate) verbose: bool,
     /// The scenario's faults that this machine can inject.
@@ -162,6 +178,13 @@ fn beside_this_program() -> PathBuf {
 fn binary(path: &str) -> Result<PathBuf, String> {
     let found = std::fs::canonicalize(path);
     found.map_err(|error| format!("{error}; build kvatlas beside this program, or give its path"))
+}
+
+fn fleet_size(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(engines @ FLEET_MIN..=FLEET_MAX) => Ok(engines),
+        _ => Err(format!("expected {FLEET_MIN} to {FLEET_MAX}")),
+    }
 }
 
 fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {

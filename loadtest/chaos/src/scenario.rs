@@ -5,6 +5,7 @@ mod disks;
 mod failover;
 mod full_store;
 mod large_engine;
+mod lasting;
 mod mixed;
 mod nodes;
 mod operations;
@@ -21,6 +22,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
+pub(crate) use self::large_engine::MODEL as LARGE_MODEL;
+pub(crate) use self::lasting::{CUT_OFF_ENGINE, LastingFault};
 use crate::world::ChaosTestbed;
 use crate::{Backend, fleet};
 
@@ -90,6 +93,8 @@ pub(crate) enum Scenario {
     StoreFull,
     /// Every fsync of the nodes takes up to half a second. Needs cc.
     SlowDisks,
+    /// A process or an engine stays dead, frozen or cut off until doctor names it.
+    LastingFault,
     /// Three faults of the other scenarios, as the seed has it.
     Mixed,
     /// Nothing fails: millions of events, exact answers, flat memory.
@@ -121,6 +126,7 @@ impl Scenario {
             | Self::LaggingScorer
             | Self::ActiveActive
             | Self::RollingRestart
+            | Self::LastingFault
             | Self::Upgrade => backend != Backend::Standalone,
             Self::ClockJump
             | Self::Freeze
@@ -160,9 +166,29 @@ impl Scenario {
             | Self::RollingRestart
             | Self::NewCertificates
             | Self::Upgrade
+            | Self::LastingFault
             | Self::Mixed => 2,
             _ => 1,
         }
+    }
+
+    /// Whether the scenario has one fault at a time that `doctor` must find.
+    pub(crate) fn has_lasting_fault(self) -> bool {
+        matches!(
+            self,
+            Self::LastingFault
+                | Self::DiskFull
+                | Self::DamagedDisk
+                | Self::OneSurvivor
+                | Self::LateDns
+                | Self::StoreOutage
+                | Self::LaggingScorer
+                | Self::ApiServer
+                | Self::Overload
+                | Self::CpuLimit
+                | Self::StoreFull
+                | Self::SlowDisks
+        )
     }
 
     /// Whether the runs of a series may share one system under test.
@@ -181,9 +207,13 @@ impl Scenario {
         )
     }
 
-    /// Injects the faults, heals, and compares.
+    /// Injects the faults, heals, and compares. After a diagnosed fault, all findings must end.
     pub(crate) async fn run(self, world: &mut ChaosTestbed, seed: u64) -> Result<()> {
-        let dice = &mut ScenarioRng(SmallRng::seed_from_u64(seed));
+        let dice = &mut ScenarioRng::new(seed);
+        if world.diagnoses_faults() {
+            world.await_steady_state().await?;
+        }
+
         world.step("work");
         world.resume();
         dice.wait(150..400).await;
@@ -196,6 +226,9 @@ impl Scenario {
 
         world.compare().await?;
         world.await_convergence().await;
+        if world.diagnoses_faults() {
+            world.await_no_findings().await;
+        }
         Ok(())
     }
 
@@ -231,6 +264,7 @@ impl Scenario {
             Self::CpuLimit => overload::cpu_limit(world, dice).await?,
             Self::StoreFull => full_store::run(world, dice).await?,
             Self::SlowDisks => disks::slow_disks(world, dice).await?,
+            Self::LastingFault => lasting::run(world, dice).await?,
             Self::Mixed => mixed::run(world, dice).await?,
             Self::Churn => bail!("churn has a system of its own"),
         }
@@ -239,23 +273,31 @@ impl Scenario {
 }
 
 /// The source of all random choices of a schedule.
-struct ScenarioRng(SmallRng);
+struct ScenarioRng {
+    seed: u64,
+    random: SmallRng,
+}
 
 impl ScenarioRng {
+    fn new(seed: u64) -> Self {
+        let random = SmallRng::seed_from_u64(seed);
+        Self { seed, random }
+    }
+
     fn below(&mut self, count: usize) -> usize {
-        self.0.random_range(0..count)
+        self.random.random_range(0..count)
     }
 
     fn coin(&mut self) -> bool {
-        self.0.random()
+        self.random.random()
     }
 
     fn milliseconds(&mut self, range: Range<u64>) -> Duration {
-        Duration::from_millis(self.0.random_range(range))
+        Duration::from_millis(self.random.random_range(range))
     }
 
     fn shuffle<T>(&mut self, values: &mut [T]) {
-        values.shuffle(&mut self.0);
+        values.shuffle(&mut self.random);
     }
 
     async fn wait(&mut self, milliseconds: Range<u64>) {

@@ -95,6 +95,9 @@ fn print_run(settings: &Settings, seed: u64, run: &RunRecord) {
         print!("  {name} {} ms", time.as_millis());
     }
     println!();
+    for diagnosis in &run.diagnoses {
+        println!("  diagnosed {diagnosis}");
+    }
     for violation in &run.violations {
         println!("  seed {seed}, {violation}");
     }

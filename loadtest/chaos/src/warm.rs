@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, matched};
 use crate::findings::FindingsRecorder;
-use crate::fleet::ENGINES;
+use crate::fleet::FLEET_MAX;
 
 pub(crate) const MODEL: &str = "chaos-warm";
 
-/// The engine's number, after the anchor's.
-const NUMBER: usize = ENGINES + 1;
+/// The engine's number, after those of the fleet.
+const NUMBER: usize = FLEET_MAX;
 
 /// In blocks. Every prompt adds a block, so as many of the last prompts cover the cache.
 const CAPACITY: usize = 48;

@@ -24,19 +24,20 @@ fn suite(arguments: &[&str]) -> Output {
         .expect("the suite runs")
 }
 
-/// Runs a scenario under a load that a debug build keeps up with.
-fn holds(arguments: &[&str], runs: usize) {
-    holds_at_full_load(&[arguments, &["--pause-factor", "8"]].concat(), runs);
+/// Runs a scenario under a load that a debug build keeps up with, and returns the report.
+fn holds(arguments: &[&str], runs: usize) -> String {
+    holds_at_full_load(&[arguments, &["--pause-factor", "8"]].concat(), runs)
 }
 
 /// For faults that should meet full queues and a long Raft log.
-fn holds_at_full_load(arguments: &[&str], runs: usize) {
+fn holds_at_full_load(arguments: &[&str], runs: usize) -> String {
     let output = suite(arguments);
     let printed = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{printed}\n{errors}");
     let right = printed.lines().filter(|line| line.contains(" ok ")).count();
     assert_eq!(right, runs, "{printed}\n{errors}");
+    printed.into_owned()
 }
 
 #[test]
@@ -97,6 +98,23 @@ fn invariants_hold_when_one_of_two_ingestors_dies() {
 #[test]
 fn invariants_hold_during_a_scorer_cold_start() {
     holds(&["cold-start", "--seed", "1"], 1);
+}
+
+#[test]
+fn invariants_hold_and_doctor_names_the_store_during_a_store_outage() {
+    let printed = holds(&["store-outage", "--seed", "1"], 1);
+
+    assert!(printed.contains("diagnosed step `the store"), "{printed}");
+}
+
+#[test]
+fn doctor_names_dead_ingestors_first() {
+    let printed = holds(&["lasting-fault", "--fault", "dead-ingestors"], 1);
+
+    assert!(
+        printed.contains("diagnosed step `dead-ingestors`"),
+        "{printed}"
+    );
 }
 
 /// This seed draws a partition, reused addresses and a power loss.

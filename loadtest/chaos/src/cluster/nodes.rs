@@ -84,6 +84,7 @@ impl SystemUnderTest {
         let id = last.context("no nodes")? + 1;
         self.nodes.retain(|node| node.id != lost);
         let mut node = self.raft_node(id).await?;
+        node.member.server.set(self.reporting_settings());
         let named = format!("{id}={}", node.proxy.address());
         node.member.spawn()?;
         retry(LIMIT, async || node.member.server.get("/healthz").await).await?;

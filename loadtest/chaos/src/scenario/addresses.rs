@@ -1,12 +1,17 @@
 //! The store's pods restart at other addresses, and DNS follows late.
 
+use std::ops::Range;
+
 use anyhow::Result;
 use loadtest_testbed::{free_port, loopback};
 use tokio::net::TcpListener;
 
 use super::ScenarioRng;
+use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::ChaosTestbed;
+
+const STALE_DNS_MS: Range<u64> = 4000..8000;
 
 /// Two or three nodes take each other's addresses. One of the old addresses may stay unused.
 pub(super) async fn reused_addresses(
@@ -28,7 +33,11 @@ pub(super) async fn reused_addresses(
 
     world.step(format!("nodes {moved:?} restart at each other's addresses"));
     let records: Vec<_> = moved.into_iter().zip(ports).collect();
-    restart_with_stale_dns(world, dice, &records).await
+    let late = restart_with_stale_dns(world, dice, &records).await?;
+
+    // A client may reach the leader at another node's address, so there need not be a finding.
+    world.hold_fault(dice.milliseconds(STALE_DNS_MS)).await;
+    refresh_dns(world, dice, late).await
 }
 
 /// All nodes, or the Redis, get addresses that nobody had. The old ones are silent for good.
@@ -39,16 +48,22 @@ pub(super) async fn late_dns(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -
     world.step("all nodes restart at new addresses");
     let ids = world.cluster.node_ids();
     let records: Vec<_> = ids.into_iter().map(|id| (id, port)).collect();
-    restart_with_stale_dns(world, dice, &records).await
+    let late = restart_with_stale_dns(world, dice, &records).await?;
+
+    let time = dice.milliseconds(STALE_DNS_MS);
+    world
+        .hold_until_diagnosed(time, &Cause::whole_store())
+        .await;
+    refresh_dns(world, dice, late).await
 }
 
-/// A record has a node, and the port to which its old address leads. Each process has a DNS cache
-/// of its own, and these expire one by one.
+/// A record has a node, and the port to which its old address leads. Returns the processes
+/// whose DNS caches have these records.
 async fn restart_with_stale_dns(
     world: &mut ChaosTestbed,
     dice: &mut ScenarioRng,
     records: &[(u64, u16)],
-) -> Result<()> {
+) -> Result<Vec<NetworkParty>> {
     let links = world.cluster.links.clone();
     let mut late: Vec<_> = world.cluster.members().map(|member| member.who).collect();
     if dice.coin() {
@@ -66,11 +81,18 @@ async fn restart_with_stale_dns(
     for node in &mut world.cluster.nodes {
         node.member.spawn()?;
     }
-    world.hold_fault(dice.milliseconds(4000..8000)).await;
+    Ok(late)
+}
 
+/// The processes' DNS caches expire one by one.
+async fn refresh_dns(
+    world: &mut ChaosTestbed,
+    dice: &mut ScenarioRng,
+    late: Vec<NetworkParty>,
+) -> Result<()> {
     for who in late {
         world.step(format!("DNS is right for {who}"));
-        links.refresh_dns(who);
+        world.cluster.links.refresh_dns(who);
         dice.wait(0..300).await;
     }
 

@@ -13,6 +13,7 @@ use super::outages::BEYOND_LEASE;
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::Backend;
 use crate::cluster::slow_disk;
+use crate::diagnosis::Cause;
 use crate::recovery::appends;
 use crate::world::ChaosTestbed;
 
@@ -35,7 +36,8 @@ pub(super) async fn slow_disks(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
     world.step(format!("delay every fsync by {delay:?}"));
     let term_before = world.cluster.term().await?;
     set_disk_delay(world, delay)?;
-    world.hold_fault(BEYOND_LEASE).await;
+    let cause = Cause::new("store", "the disk is slow");
+    world.hold_until_diagnosed(BEYOND_LEASE, &cause).await;
 
     let ingestor = &world.cluster.ingestors[0].server;
     let appends_before = appends(ingestor).await?;
@@ -141,6 +143,13 @@ pub(super) async fn disk_full(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
     }
     // Long enough for appends to use up any space that is left.
     dice.wait(1000..3000).await;
+    let cause = match victims[..] {
+        [id] => Cause::store_node(id),
+        _ => Cause::whole_store(),
+    };
+    let cause = cause.or(Cause::new("processes", "disk space"));
+    world.hold_until_diagnosed(Duration::ZERO, &cause).await;
+
     world.step("make room");
     for filler in &fillers {
         fs::remove_file(filler).context("make room")?;
@@ -187,7 +196,11 @@ pub(super) async fn damaged_disk(world: &mut ChaosTestbed, dice: &mut ScenarioRn
             let what = format!("node {victim} with {damage} ended as if all were well");
             world.findings.violation("damage", what);
         }
-        Ok(_) => world.findings.count("damage_refused", 1),
+        Ok(_) => {
+            world.findings.count("damage_refused", 1);
+            let cause = Cause::store_node(victim);
+            world.hold_until_diagnosed(Duration::ZERO, &cause).await;
+        }
         Err(_) => {
             // Flipped bytes may lie outside the live data, and the final comparison then checks the
             // node. A truncated file must always be noticed.

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::large_engine::{LargeEngine, PROMPT_BLOCKS};
 use super::processes::restart_each;
 use super::{SHORTAGE_RULE, ScenarioRng};
+use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::ChaosTestbed;
 
@@ -48,6 +49,8 @@ pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Res
     let mut engine = LargeEngine::connect(world).await?;
     let overfilled = serve(world, &mut engine, TOO_MANY_BLOCKS, TOO_MANY_BLOCKS).await;
     overfilled.context(SHORTAGE_RULE)?;
+    let cause = Cause::new("store", "blocks of the store").or(Cause::new("store", "memory of"));
+    world.hold_until_diagnosed(Duration::ZERO, &cause).await;
     engine.clear(world).await.context(SHORTAGE_RULE)?;
 
     if !world.backend().is_redis() {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::Client;
 use crate::world::ChaosTestbed;
 
-const MODEL: &str = "chaos-large";
+pub(crate) const MODEL: &str = "chaos-large";
 
 pub(super) const PROMPT_BLOCKS: u64 = 5_000;
 

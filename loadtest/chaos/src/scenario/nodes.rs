@@ -98,7 +98,7 @@ async fn lagging(world: &mut ChaosTestbed, dice: &mut ScenarioRng, leader: u64) 
     Ok(())
 }
 
-fn cut_off(world: &ChaosTestbed, victim: u64, kind: usize, quality: LinkQuality) {
+pub(super) fn cut_off(world: &ChaosTestbed, victim: u64, kind: usize, quality: LinkQuality) {
     let links = &world.cluster.links;
     let node = NetworkParty::Node(victim);
     let (how, both_ways, quality) = match kind {

@@ -10,6 +10,7 @@ use proto_model::Rules;
 
 use super::ScenarioRng;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
+use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::ChaosTestbed;
 
@@ -55,6 +56,10 @@ pub(super) async fn one_survivor(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     }
     world.resume();
     dice.wait(500..1500).await;
+    if world.diagnoses_faults() {
+        diagnose_lost_disks(world, &nodes).await?;
+    }
+
     world.step(format!("recover node {survivor}"));
     let node = world.cluster.node(survivor)?;
     node.member.kill().await?;
@@ -68,6 +73,24 @@ pub(super) async fn one_survivor(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     for lost in nodes {
         world.step(format!("replace node {lost}"));
         world.cluster.replace(lost, survivor).await?;
+    }
+    Ok(())
+}
+
+/// The lost nodes return with empty disks, as pods with new volumes do, and are then stopped again.
+async fn diagnose_lost_disks(world: &mut ChaosTestbed, lost: &[u64]) -> Result<()> {
+    world.step(format!("nodes {lost:?} return with empty disks"));
+    for id in lost {
+        let node = world.cluster.node(*id)?;
+        fs::remove_dir_all(&node.data)?;
+        node.member.spawn()?;
+    }
+
+    let cause = Cause::new("store", "empty directory");
+    world.hold_until_diagnosed(Duration::ZERO, &cause).await;
+
+    for id in lost {
+        world.cluster.node(*id)?.member.kill().await?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use loadtest_engines::{LinkQuality, Prompt};
 use tokio::time::{Instant, sleep_until};
 
 use super::ScenarioRng;
+use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::ChaosTestbed;
 
@@ -42,7 +43,8 @@ pub(super) async fn api_server(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
             .links
             .set(scorer.member.who, NetworkParty::ApiServer, quality);
     }
-    world.hold_fault(BEYOND_REVIEW).await;
+    let cause = Cause::new("setup", "service accounts");
+    world.hold_until_diagnosed(BEYOND_REVIEW, &cause).await;
     world.recover().await
 }
 
@@ -61,7 +63,8 @@ pub(super) async fn store_outage(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     }
 
     world.at_peak.send_replace(true);
-    world.hold_fault(BEYOND_LEASE).await;
+    let cause = Cause::whole_store();
+    world.hold_until_diagnosed(BEYOND_LEASE, &cause).await;
     world.at_peak.send_replace(false);
     world.recover().await
 }
@@ -77,7 +80,12 @@ pub(super) async fn lagging_scorer(world: &mut ChaosTestbed, dice: &mut Scenario
 
     world.step(format!("{scorer} loses the store ({outage:?})"));
     set_links_to_store(world, scorer, outage);
-    publish_backlog(world).await?;
+    let cause = Cause::process("index", world.cluster.member(scorer)?);
+    let (published, ()) = tokio::join!(
+        publish_backlog(world),
+        world.hold_until_diagnosed(BEYOND_LEASE, &cause)
+    );
+    published?;
 
     world.step(format!("{scorer} catches up slowly"));
     set_links_to_store(world, scorer, NARROW);

@@ -14,7 +14,9 @@ use super::outages::BEYOND_LEASE;
 use super::processes::any_member;
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::client::Client;
+use crate::diagnosis::Cause;
 use crate::fleet::MODEL;
+use crate::links::NetworkParty;
 use crate::member::ProcessUnderTest;
 use crate::world::ChaosTestbed;
 
@@ -47,8 +49,25 @@ pub(super) async fn cpu_limit(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
 
     limit(member, cores)?;
     world.step(format!("limit {chosen} to {cores} cores"));
-    world.hold_fault(BEYOND_LEASE).await;
+    match cause_of_throttling(world, chosen)? {
+        Some(cause) => world.hold_until_diagnosed(BEYOND_LEASE, &cause).await,
+        None => world.hold_fault(BEYOND_LEASE).await,
+    }
     lift_limit(world.cluster.member(chosen)?).await
+}
+
+/// `None` for Redis, which may do its work within the limit and does not report its CPU time.
+fn cause_of_throttling(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Option<Cause>> {
+    let is_redis = world.backend().is_redis();
+    let process = world.cluster.member(who)?;
+
+    Ok(match who {
+        NetworkParty::Node(_) if is_redis => None,
+        NetworkParty::Node(id) => {
+            Some(Cause::process("processes", process).or(Cause::store_node(id)))
+        }
+        _ => Some(Cause::process("processes", process)),
+    })
 }
 
 fn limit(member: &ProcessUnderTest, cores: f64) -> Result<()> {
@@ -103,6 +122,15 @@ pub(super) async fn overloaded_scorer(
         world
             .findings
             .violation(SHORTAGE_RULE, format!("{who} {wrong}"));
+    }
+
+    if world.diagnoses_faults() {
+        let cause =
+            Cause::process("processes", &scorer.member).or(Cause::process("calls", &scorer.member));
+        tokio::select! {
+            () = caller.keep_offering(capacity * LOAD) => {}
+            () = world.hold_until_diagnosed(Duration::ZERO, &cause) => {}
+        }
     }
     lift_limit(&scorer.member).await
 }
@@ -171,6 +199,13 @@ impl TextCaller {
         let (first, second) = tokio::join!(answers(), answers());
         ensure!(first + second > 0, "two callers get no answer");
         Ok(f64::from(first + second) / began.elapsed().as_secs_f64())
+    }
+
+    /// Never returns.
+    async fn keep_offering(&self, rate: f64) {
+        loop {
+            self.offer(rate, OVERLOAD_TIME).await.detach_all();
+        }
     }
 
     /// Makes `rate` calls a second, without waiting for their answers.

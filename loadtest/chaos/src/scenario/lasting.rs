@@ -1,0 +1,165 @@
+//! One fault that lasts until `kvatlas doctor` names it. Other scenarios end these faults within
+//! seconds, because they look for races in the recovery.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use loadtest_engines::{Engine, LinkQuality};
+
+use super::ScenarioRng;
+use super::nodes::cut_off;
+use crate::diagnosis::{BEYOND_GRACE, Cause};
+use crate::links::NetworkParty;
+use crate::world::ChaosTestbed;
+use crate::{Backend, name};
+
+/// The only engine behind a proxy. A proxy would accept connections in place of a dead engine.
+pub(crate) const CUT_OFF_ENGINE: usize = 0;
+const DEAD_ENGINE: usize = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LastingFault {
+    /// One of two.
+    DeadIngestor,
+    DeadIngestors,
+    /// One of two.
+    FrozenIngestor,
+    FrozenIngestors,
+    DeadScorer,
+    FrozenScorer,
+    DeadEngine,
+    CutOffEngine,
+    DeadNode,
+    FrozenNode,
+    CutOffNode,
+    LostMajority,
+}
+
+impl LastingFault {
+    pub(crate) fn fits(self, backend: Backend) -> bool {
+        match self {
+            Self::DeadNode | Self::FrozenNode | Self::CutOffNode | Self::LostMajority => {
+                backend == Backend::Raft
+            }
+            _ => true,
+        }
+    }
+
+    /// Consecutive seeds take the faults in turn.
+    pub(super) fn of_seed(seed: u64, backend: Backend) -> Self {
+        let all = Self::value_variants().iter().copied();
+        let fitting = Vec::from_iter(all.filter(|fault| fault.fits(backend)));
+        fitting[(seed % fitting.len() as u64) as usize]
+    }
+}
+
+pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+    let drawn = LastingFault::of_seed(dice.seed, world.backend());
+    let fault = world.cluster.settings.fault.unwrap_or(drawn);
+    world.step(name(&fault));
+
+    let ingestor = NetworkParty::Ingestor(dice.below(world.cluster.ingestors.len()));
+    let scorer = NetworkParty::Scorer(dice.below(world.cluster.scorers.len()));
+    let cause = match fault {
+        LastingFault::DeadIngestor => kill(world, ingestor).await?,
+        LastingFault::DeadIngestors => kill_ingestors(world).await?,
+        LastingFault::FrozenIngestor => freeze(world, ingestor)?,
+        LastingFault::FrozenIngestors => freeze_ingestors(world)?,
+        LastingFault::DeadScorer => kill(world, scorer).await?,
+        LastingFault::FrozenScorer => freeze(world, scorer)?,
+        LastingFault::DeadEngine => return stop_engine_until_diagnosed(world).await,
+        LastingFault::CutOffEngine => cut_off_engine(world),
+        LastingFault::DeadNode => kill(world, any_node(world, dice)?).await?,
+        LastingFault::FrozenNode => freeze(world, any_node(world, dice)?)?,
+        LastingFault::CutOffNode => cut_off_node(world, dice),
+        LastingFault::LostMajority => kill_majority(world, dice).await?,
+    };
+
+    world.hold_until_diagnosed(BEYOND_GRACE, &cause).await;
+    Ok(())
+}
+
+fn any_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Result<NetworkParty> {
+    let nodes = &world.cluster.nodes;
+    let node = nodes.get(dice.below(nodes.len())).context("no nodes")?;
+    Ok(node.member.who)
+}
+
+async fn kill(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+    world.cluster.member(who)?.kill().await?;
+    missing(world, who)
+}
+
+fn freeze(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+    world.cluster.member(who)?.freeze()?;
+    missing(world, who)
+}
+
+fn missing(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+    Ok(match who {
+        NetworkParty::Node(id) => Cause::store_node(id),
+        _ => Cause::process("processes", world.cluster.member(who)?),
+    })
+}
+
+async fn kill_ingestors(world: &mut ChaosTestbed) -> Result<Cause> {
+    for ingestor in &mut world.cluster.ingestors {
+        ingestor.kill().await?;
+    }
+    Ok(no_ingestor())
+}
+
+fn freeze_ingestors(world: &ChaosTestbed) -> Result<Cause> {
+    for ingestor in &world.cluster.ingestors {
+        ingestor.freeze()?;
+    }
+    Ok(no_ingestor())
+}
+
+fn no_ingestor() -> Cause {
+    Cause::new("processes", "no ingestor")
+}
+
+async fn stop_engine_until_diagnosed(world: &ChaosTestbed) -> Result<()> {
+    let cause = missing_engine(DEAD_ENGINE);
+
+    // The first restart closes the engine's sockets, and is cancelled during its downtime.
+    tokio::select! {
+        restarted = world.fleet.restart(DEAD_ENGINE, Duration::MAX) => restarted?,
+        () = world.hold_until_diagnosed(BEYOND_GRACE, &cause) => {}
+    }
+    world.fleet.restart(DEAD_ENGINE, Duration::ZERO).await
+}
+
+fn cut_off_engine(world: &ChaosTestbed) -> Cause {
+    let engine = NetworkParty::Engine(CUT_OFF_ENGINE);
+    let links = &world.cluster.links;
+    for ingestor in &world.cluster.ingestors {
+        links.set(ingestor.who, engine, LinkQuality::Held);
+    }
+    missing_engine(CUT_OFF_ENGINE)
+}
+
+/// The engines are in no pool, so KVAtlas knows them only by their KV events.
+fn missing_engine(number: usize) -> Cause {
+    Cause::new("events", Engine::address_of(number))
+}
+
+fn cut_off_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Cause {
+    let nodes = world.cluster.node_ids();
+    let victim = nodes[dice.below(nodes.len())];
+
+    cut_off(world, victim, dice.below(2), LinkQuality::Held);
+    Cause::store_node(victim)
+}
+
+async fn kill_majority(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<Cause> {
+    let mut nodes = world.cluster.node_ids();
+    dice.shuffle(&mut nodes);
+
+    for id in nodes.into_iter().skip(1) {
+        world.cluster.node(id)?.member.kill().await?;
+    }
+    Ok(Cause::new("store", "no majority"))
+}
