@@ -52,6 +52,8 @@ pub(crate) struct SystemUnderTest {
     pub(crate) certificates: Option<Certificates>,
     api_server: ApiServer,
     engine_proxies: Vec<Proxy>,
+    /// Where the ingestors connect for the KV events of each engine of the fleet.
+    pub(crate) event_sockets: Vec<String>,
     /// The file system that a standalone's data is on, if it has its own.
     _disk: Option<Tmpfs>,
 }
@@ -76,6 +78,7 @@ impl SystemUnderTest {
             scorers: Vec::new(),
             certificates: None,
             engine_proxies: Vec::new(),
+            event_sockets: Vec::new(),
             _disk: None,
         };
         if settings.scenario == Scenario::NewCertificates {
@@ -174,8 +177,9 @@ impl SystemUnderTest {
                     self.engine_proxies.push(proxy);
                 }
             }
+            self.event_sockets.push(format!("tcp://127.0.0.1:{events}"));
             connect.push(json!({
-                "address": format!("tcp://127.0.0.1:{events}"),
+                "address": self.event_sockets[number],
                 "replay": format!("tcp://127.0.0.1:{replay}"),
                 "endpoint": fleet.engine(number).await.address,
                 "model": MODEL,
@@ -255,7 +259,10 @@ impl SystemUnderTest {
         self.api_server.protect(&mut server);
 
         // A model without a tokenizer would be a finding.
-        let mut models = vec![MODEL, warm::MODEL, chains::MODEL];
+        let mut models = vec![MODEL, warm::MODEL];
+        if self.settings.has_writers() {
+            models.push(chains::MODEL);
+        }
         if self.settings.injects(Scenario::StoreFull) {
             models.push(LARGE_MODEL);
         }

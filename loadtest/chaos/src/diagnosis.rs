@@ -7,14 +7,14 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use loadtest_testbed::{Port, retry};
+use loadtest_testbed::{Port, loopback, retry};
 use proto_model::Rules;
 use tokio::time::{Instant, sleep};
 
 use crate::Backend;
 use crate::client::Client;
+use crate::cluster::{Scorer, SystemUnderTest};
 use crate::doctor::{Doctor, Finding};
-use crate::fleet::ENGINES;
 use crate::links::NetworkParty;
 use crate::member::ProcessUnderTest;
 use crate::scenario::Scenario;
@@ -58,12 +58,25 @@ impl Cause {
         }
     }
 
+    /// Processes that cannot reach a scorer name it by its gRPC address.
+    pub(crate) fn scorer(scorer: &Scorer) -> Self {
+        let unreached = format!("scorer {}", loopback(scorer.grpc));
+        Self::process("processes", &scorer.member).or(Self::new("processes", unreached))
+    }
+
     pub(crate) fn store_node(id: u64) -> Self {
         Self::new("store", format!("store node {id} at"))
     }
 
-    pub(crate) fn whole_store() -> Self {
-        Self::new("store", "")
+    /// Nodes that run report their lost majority. Otherwise only the scorers can tell.
+    pub(crate) fn whole_store(cluster: &SystemUnderTest) -> Self {
+        let nodes = cluster.nodes.iter();
+        let reporting = nodes.filter(|_| cluster.settings.backend == Backend::Raft);
+        let vanished = reporting.map(|node| Self::process("processes", &node.member));
+
+        let unusable =
+            Self::new("store", "no majority").or(Self::new("index", "store unavailable"));
+        vanished.fold(unusable, Self::or)
     }
 
     pub(crate) fn or(mut self, other: Self) -> Self {
@@ -88,13 +101,8 @@ impl fmt::Display for Cause {
 }
 
 impl ChaosTestbed {
-    /// False if faults may overlap, or if `--fault-seconds` ends them before they can be diagnosed.
     pub(crate) fn diagnoses_faults(&self) -> bool {
-        let settings = &self.cluster.settings;
-        match settings.scenario {
-            Scenario::LastingFault | Scenario::StoreOutage => true,
-            scenario => scenario.has_lasting_fault() && settings.fault_limit.is_none(),
-        }
+        self.cluster.settings.diagnoses_faults()
     }
 
     /// A fault in a system that is still starting has fewer symptoms. A new store has no leases before
@@ -111,7 +119,7 @@ impl ChaosTestbed {
             }
 
             let (listed, _) = client.endpoints().await?;
-            for number in ENGINES..self.fleet.size() {
+            for number in 0..self.fleet.size() {
                 let address = self.fleet.engine(number).await.address.clone();
                 let is_listed = listed.iter().any(|row| row.address == address);
                 ensure!(is_listed, "{address} is not listed");
@@ -228,15 +236,9 @@ impl ChaosTestbed {
 
     /// Whether the finding is true without any fault.
     fn is_caused_by_setup(&self, finding: &Finding) -> bool {
-        // The suite appends its chains itself, so no ingestor has contact with their publishers.
-        let mut chains = self.chains.iter();
-        let is_about_chains = chains.any(|chains| finding.subject.contains(&chains.address()));
-
         // The disk of a busy machine may really be slow.
-        let is_about_real_disk = finding.subject.starts_with("disk of ")
-            && self.cluster.settings.scenario != Scenario::SlowDisks;
-
-        is_about_chains || is_about_real_disk
+        finding.subject.starts_with("disk of ")
+            && self.cluster.settings.scenario != Scenario::SlowDisks
     }
 
     /// Whether the finding rightly stays, because the scenario does not apply its remedy.

@@ -19,8 +19,8 @@
 //! | I28 shortage | an overloaded scorer answers a part in time and refuses the rest; a store that is full or has slow disks goes on |
 //! | diagnosis | while one fault lasts, the first finding of `kvatlas doctor` names it in a short text; at the end no finding remains |
 //!
-//! With Raft, four writers also append through the Store API. Every connection to a node goes through
-//! a proxy that can hold, cut, delay or misdirect it.
+//! With Raft, four writers also append through the Store API, except in `lasting-fault`. Every
+//! connection to a node goes through a proxy that can hold, cut, delay or misdirect it.
 
 mod api_server;
 mod chains;
@@ -166,6 +166,20 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn injects(&self, fault: Scenario) -> bool {
         self.faults.contains(&fault)
+    }
+
+    /// False if faults may overlap, or if `--fault-seconds` ends them before they can be diagnosed.
+    pub(crate) fn diagnoses_faults(&self) -> bool {
+        match self.scenario {
+            Scenario::LastingFault | Scenario::StoreOutage => true,
+            scenario => scenario.has_lasting_fault() && self.fault_limit.is_none(),
+        }
+    }
+
+    /// The store takes the writers for ingestors without leases, and holds a lease on all engines for
+    /// them. That would hide the symptoms of a missing ingestor or engine.
+    pub(crate) fn has_writers(&self) -> bool {
+        self.backend == Backend::Raft && self.scenario != Scenario::LastingFault
     }
 }
 

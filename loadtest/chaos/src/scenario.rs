@@ -210,12 +210,11 @@ impl Scenario {
     /// Injects the faults, heals, and compares. After a diagnosed fault, all findings must end.
     pub(crate) async fn run(self, world: &mut ChaosTestbed, seed: u64) -> Result<()> {
         let dice = &mut ScenarioRng::new(seed);
+        world.step("work");
+        world.resume();
         if world.diagnoses_faults() {
             world.await_steady_state().await?;
         }
-
-        world.step("work");
-        world.resume();
         dice.wait(150..400).await;
         self.inject(world, dice).await?;
 

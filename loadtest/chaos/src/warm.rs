@@ -16,6 +16,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::Settings;
 use crate::client::{Client, matched};
 use crate::findings::FindingsRecorder;
 use crate::fleet::FLEET_MAX;
@@ -58,7 +59,9 @@ pub(crate) struct WarmEngine {
 
 impl WarmEngine {
     /// With an even seed only the faults lose messages, so that no other gap hides an unnoticed one.
-    pub(crate) async fn start(seed: u64) -> Result<Self> {
+    /// Nor does the engine lose any where `doctor` must name a single fault.
+    pub(crate) async fn start(seed: u64, settings: &Settings) -> Result<Self> {
+        let is_lossless = seed.is_multiple_of(2) || settings.diagnoses_faults();
         let [events, replay] = free_ports().await?;
         let ports = Ports { events, replay };
         let mut engine = Engine::bind(ports, NUMBER, MODEL, CAPACITY, REPLAY_STEPS).await?;
@@ -69,7 +72,7 @@ impl WarmEngine {
             scorers: Vec::new(),
             engine,
             recent: VecDeque::new(),
-            loss: if seed.is_multiple_of(2) { 0.0 } else { 0.02 },
+            loss: if is_lossless { 0.0 } else { 0.02 },
             random: SmallRng::seed_from_u64(seed),
         };
         for _ in 0..CAPACITY {

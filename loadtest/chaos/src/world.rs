@@ -56,7 +56,7 @@ impl ChaosTestbed {
         findings: &FindingsRecorder,
     ) -> Result<Self> {
         let fleet = Fleet::start(seed, settings, findings).await?;
-        let mut warm = WarmEngine::start(seed).await?;
+        let mut warm = WarmEngine::start(seed, settings).await?;
         let mut cluster = SystemUnderTest::prepare(settings, dir, &fleet, warm.ports).await?;
         cluster.start().await?;
         for scorer in &cluster.scorers {
@@ -76,7 +76,7 @@ impl ChaosTestbed {
             in_flight: Arc::default(),
             tasks: JoinSet::new(),
         };
-        if settings.backend == Backend::Raft {
+        if settings.has_writers() {
             world.start_writers();
         }
         world.wait_for_anchor().await?;

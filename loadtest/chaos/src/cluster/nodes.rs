@@ -38,6 +38,13 @@ impl StoreNode {
     pub(crate) fn port(&self) -> u16 {
         self.member.server.address(Port::Listen).port()
     }
+
+    /// From its next start on, the node knows only the members that its data names.
+    pub(crate) fn forget_peers(&mut self) {
+        let store = &mut self.member.server.settings["store"];
+        store["peers"] = json!({});
+        store["bootstrap"] = json!(false);
+    }
 }
 
 impl SystemUnderTest {
@@ -71,10 +78,8 @@ impl SystemUnderTest {
         let node = self.node(id)?;
         node.proxy = links.proxy(node.port(), NetworkParty::Node(id)).await?;
 
-        let store = &mut node.member.server.settings["store"];
-        store["advertise"] = json!(node.proxy.address());
-        store["peers"] = json!({});
-        store["bootstrap"] = json!(false);
+        node.member.server.settings["store"]["advertise"] = json!(node.proxy.address());
+        node.forget_peers();
         Ok(())
     }
 

@@ -51,9 +51,8 @@ pub(super) async fn late_dns(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -
     let late = restart_with_stale_dns(world, dice, &records).await?;
 
     let time = dice.milliseconds(STALE_DNS_MS);
-    world
-        .hold_until_diagnosed(time, &Cause::whole_store())
-        .await;
+    let cause = Cause::whole_store(&world.cluster);
+    world.hold_until_diagnosed(time, &cause).await;
     refresh_dns(world, dice, late).await
 }
 

@@ -145,7 +145,7 @@ pub(super) async fn disk_full(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
     dice.wait(1000..3000).await;
     let cause = match victims[..] {
         [id] => Cause::store_node(id),
-        _ => Cause::whole_store(),
+        _ => Cause::whole_store(&world.cluster),
     };
     let cause = cause.or(Cause::new("processes", "disk space"));
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;

@@ -99,6 +99,7 @@ fn freeze(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
 fn missing(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
     Ok(match who {
         NetworkParty::Node(id) => Cause::store_node(id),
+        NetworkParty::Scorer(index) => Cause::scorer(&world.cluster.scorers[index]),
         _ => Cause::process("processes", world.cluster.member(who)?),
     })
 }
@@ -122,7 +123,7 @@ fn no_ingestor() -> Cause {
 }
 
 async fn stop_engine_until_diagnosed(world: &ChaosTestbed) -> Result<()> {
-    let cause = missing_engine(DEAD_ENGINE);
+    let cause = missing_engine(world, DEAD_ENGINE);
 
     // The first restart closes the engine's sockets, and is cancelled during its downtime.
     tokio::select! {
@@ -138,12 +139,13 @@ fn cut_off_engine(world: &ChaosTestbed) -> Cause {
     for ingestor in &world.cluster.ingestors {
         links.set(ingestor.who, engine, LinkQuality::Held);
     }
-    missing_engine(CUT_OFF_ENGINE)
+    missing_engine(world, CUT_OFF_ENGINE)
 }
 
 /// The engines are in no pool, so KVAtlas knows them only by their KV events.
-fn missing_engine(number: usize) -> Cause {
-    Cause::new("events", Engine::address_of(number))
+fn missing_engine(world: &ChaosTestbed, number: usize) -> Cause {
+    let socket = &world.cluster.event_sockets[number];
+    Cause::new("events", Engine::address_of(number)).or(Cause::new("events", socket))
 }
 
 fn cut_off_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Cause {

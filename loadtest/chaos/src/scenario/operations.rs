@@ -69,7 +69,9 @@ pub(super) async fn one_survivor(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     let config = node.member.server.settings_file().display().to_string();
     let recover = ["recover", "--from", &from, "--config", &config];
     world.cluster.store_command(&recover).await?;
-    world.cluster.node(survivor)?.member.start().await?;
+    let node = world.cluster.node(survivor)?;
+    node.forget_peers();
+    node.member.start().await?;
     for lost in nodes {
         world.step(format!("replace node {lost}"));
         world.cluster.replace(lost, survivor).await?;

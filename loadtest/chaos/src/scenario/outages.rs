@@ -63,7 +63,7 @@ pub(super) async fn store_outage(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     }
 
     world.at_peak.send_replace(true);
-    let cause = Cause::whole_store();
+    let cause = Cause::whole_store(&world.cluster);
     world.hold_until_diagnosed(BEYOND_LEASE, &cause).await;
     world.at_peak.send_replace(false);
     world.recover().await

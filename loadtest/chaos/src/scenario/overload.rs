@@ -66,6 +66,7 @@ fn cause_of_throttling(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Op
         NetworkParty::Node(id) => {
             Some(Cause::process("processes", process).or(Cause::store_node(id)))
         }
+        NetworkParty::Scorer(index) => Some(Cause::scorer(&world.cluster.scorers[index])),
         _ => Some(Cause::process("processes", process)),
     })
 }
