@@ -60,6 +60,10 @@ fn rank(finding: &Diagnosis) -> Rank {
 
     match finding.part {
         Part::Setup if urgency == Urgency::Warning => Rank::Precaution,
+        // Such a warning may explain failing calls, but not an index that has stopped.
+        Part::Models | Part::Peers if urgency == Urgency::Warning => {
+            Rank::Symptom(Part::Events, urgency)
+        }
         Part::Index | Part::Events | Part::Calls | Part::Readiness => {
             Rank::Symptom(finding.part, urgency)
         }
@@ -90,7 +94,8 @@ mod tests {
             ("warning", "store"),
             ("warning", "processes"),
             ("error", "index"),
-            ("warning", "events"),
+            ("error", "events"),
+            ("warning", "models"),
             ("error", "calls"),
             ("warning", "setup"),
         ]

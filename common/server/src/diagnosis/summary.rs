@@ -1,6 +1,6 @@
 //! One fault often hits a whole fleet, so findings with the same remedy are shown as one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Diagnosis, Level};
 
@@ -56,7 +56,10 @@ fn differ_only_in_subject(alike: &[&Diagnosis]) -> bool {
 }
 
 fn merge(alike: &[&Diagnosis]) -> Diagnosis {
-    let subjects = Vec::from_iter(alike.iter().map(|finding| finding.subject.as_str()));
+    let mut named = BTreeSet::new();
+    let subjects = alike.iter().map(|finding| finding.subject.as_str());
+    let subjects = Vec::from_iter(subjects.filter(|subject| named.insert(*subject)));
+
     let text_of_first = |text: fn(&Diagnosis) -> &str| {
         let first = text(alike[0]);
         if alike.iter().all(|other| text(other) == first) {

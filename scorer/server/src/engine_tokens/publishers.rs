@@ -64,7 +64,7 @@ async fn check_version(publishers: Arc<PublisherVersions>, model: String) {
     let engines = &publishers.engines;
     let addresses = addresses(engines, &model, &[], None).unwrap_or_default();
     for address in addresses.into_iter().take(VERSION_CHECK_ENGINES) {
-        let client = engines.publisher_client(address);
+        let client = engines.publisher_clients.client(address);
         if let Ok(version) = client.version().await {
             let library = engines.models.library();
             let rules = version.unless_configured(library.configured_engine(&model));

@@ -181,7 +181,7 @@ impl TokenizeEngineSelector<'_> {
         let clients = rotated(&addresses, self.rotation).map(|address| {
             match base.and_then(|base| base.engines_at(&address.to_string()).first()) {
                 Some(described) => Arc::clone(&described.client),
-                None => self.engines.publisher_client(*address),
+                None => self.engines.publisher_clients.client(*address),
             }
         });
         let usable = clients.filter(|client| !client.is_paused());

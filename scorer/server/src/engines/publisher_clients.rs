@@ -5,17 +5,23 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use common_engine::EngineLocation;
+use common_engine::{EngineApiKey, EngineLocation};
 use parking_lot::Mutex;
 use proto_model::Incarnation;
+use scorer_replica::Replicas;
 use tokio::time::Instant;
 
 use super::clients::{RECHECK_INTERVAL, TokenizeClient};
-use super::registry::Engines;
+use crate::settings::EngineSettings;
 use crate::view::IndexReadView;
 
-#[derive(Debug, Default)]
-pub(super) struct PublisherClients(Mutex<HashMap<SocketAddr, PublisherClient>>);
+#[derive(Debug)]
+pub(crate) struct PublisherClients {
+    clients: Mutex<HashMap<SocketAddr, PublisherClient>>,
+    settings: EngineSettings,
+    key: EngineApiKey,
+    replicas: Replicas,
+}
 
 #[derive(Debug)]
 struct PublisherClient {
@@ -25,9 +31,18 @@ struct PublisherClient {
     incarnations: Vec<Incarnation>,
 }
 
-impl Engines {
-    pub(crate) fn publisher_client(&self, address: SocketAddr) -> Arc<TokenizeClient> {
-        let mut clients = self.publisher_clients.0.lock();
+impl PublisherClients {
+    pub(super) fn new(settings: EngineSettings, key: EngineApiKey, replicas: Replicas) -> Self {
+        Self {
+            clients: Mutex::default(),
+            settings,
+            key,
+            replicas,
+        }
+    }
+
+    pub(crate) fn client(&self, address: SocketAddr) -> Arc<TokenizeClient> {
+        let mut clients = self.clients.lock();
         let known = clients.entry(address).or_insert_with(|| {
             let mut location = EngineLocation::of(address);
             location.url.scheme = self.settings.scheme.into();
@@ -43,8 +58,8 @@ impl Engines {
     }
 
     /// Forgets what is known of the engines that have restarted, or may have restarted unseen.
-    pub(super) fn drop_stale_publisher_clients(&self) {
-        self.publisher_clients.0.lock().retain(|address, known| {
+    pub(super) fn drop_stale(&self) {
+        self.clients.lock().retain(|address, known| {
             known.made_at.elapsed() < RECHECK_INTERVAL
                 && known.incarnations == self.incarnations_at(*address)
         });

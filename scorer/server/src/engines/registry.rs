@@ -47,7 +47,7 @@ pub struct Engines {
     unreported_blocks: RwLock<Arc<PublishersWithUnreportedBlocks>>,
     other_hashes: RwLock<Arc<EnginesWithUnknownHashes>>,
     adapters: RwLock<KnownAdapters>,
-    pub(super) publisher_clients: PublisherClients,
+    pub(crate) publisher_clients: PublisherClients,
     pub(crate) older_pickers: OlderPickerSeenFlag,
     pub(crate) agreement: TokenizationAgreement,
     pub(crate) comparisons: TokenComparisonSampler,
@@ -55,20 +55,25 @@ pub struct Engines {
 
 impl Engines {
     pub(crate) fn new(settings: EngineSettings, models: Arc<Models>, replicas: Replicas) -> Self {
+        let key = EngineApiKey::from_file("scorer.engines.key_file", settings.key_file.clone());
         Self {
-            key: EngineApiKey::from_file("scorer.engines.key_file", settings.key_file.clone()),
             described: Mutex::default(),
             descriptions_due: Mutex::default(),
             served: RwLock::default(),
             unreported_blocks: RwLock::default(),
             other_hashes: RwLock::default(),
             adapters: RwLock::default(),
-            publisher_clients: PublisherClients::default(),
+            publisher_clients: PublisherClients::new(
+                settings.clone(),
+                key.clone(),
+                replicas.clone(),
+            ),
             peers: Arc::default(),
             older_pickers: OlderPickerSeenFlag::default(),
             agreement: TokenizationAgreement::default(),
             comparisons: TokenComparisonSampler::new(settings.compared),
             settings,
+            key,
             models,
             replicas,
         }

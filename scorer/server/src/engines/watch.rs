@@ -48,7 +48,7 @@ async fn forget_unlisted_engines(engines: &Engines) {
     loop {
         sleep(FORGET_INTERVAL).await;
         engines.forget_unlisted();
-        engines.drop_stale_publisher_clients();
+        engines.publisher_clients.drop_stale();
     }
 }
 

@@ -134,15 +134,15 @@ async fn blocks_beyond_cache_capacity_lower_trust_and_name_the_setting() {
 async fn finding_about_reused_blocks_ends_with_the_engines_incarnation() {
     // Findings belong to the process, and no other test has a cache of this size.
     let size = CacheSize {
-        gpu_tokens: 4 * 99,
+        gpu_tokens: 4 * 101,
         ..CacheSize::default()
     };
     let is_reported = || {
         let mut all = common_server::diagnosis::current().into_iter();
-        all.any(|found| found.seen.contains("the 99 that fit"))
+        all.any(|found| found.seen.contains("the 101 that fit"))
     };
     let world = sweeping(size, true).await;
-    store(&world, 0, 105).await;
+    store(&world, 0, 106).await;
     store(&world, 1, 1).await;
     assert!(is_reported());
 

@@ -405,22 +405,31 @@ fn dashboard_reports_a_lost_backend_and_recovers() {
 }
 
 #[test]
-fn dashboard_groups_similar_findings_and_lists_errors_first() {
+fn dashboard_merges_findings_and_lists_their_cause_first() {
+    let dead = [(); 6].map(|()| free_address());
+    let args = Vec::from_iter(dead.iter().flat_map(|address| ["--endpoint", address]));
+    let gateway = start(Role::Gateway, &args);
+
+    let browser = Browser::open(&gateway.http());
+
+    browser.shows("#findings article:first-child", "accepts no connections");
+    browser.shows("#findings article:first-child", " and 3 more");
+}
+
+#[test]
+fn dashboard_folds_away_all_but_the_first_findings() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
 
     browser.run(
-        "const findings = [1, 2].map((n) => ({ level: 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
+        "const findings = [1, 2, 3, 4].map((n) => ({ level: 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
          const real = fetch;
-         fetch = async (...call) => {
-           const answer = await (await real(...call)).json();
-           return Response.json({ ...answer, findings: [...findings, ...(answer.findings ?? [])] });
-         }",
+         fetch = async (...call) => Response.json({ ...(await (await real(...call)).json()), merged_findings: findings });",
     );
     browser.click("#more summary");
 
-    browser.shows("#more article", "e1, e2 (2 lost)");
-    browser.shows("#findings article:first-child", "publisher");
+    browser.shows("#findings article:first-child", "1 lost");
+    browser.shows("#more article", "4 lost");
 }
 
 #[test]

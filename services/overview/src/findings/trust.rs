@@ -319,8 +319,10 @@ mod tests {
     fn old_store_format_is_named_as_the_obstacle_to_learning() {
         for trust in [Trust::Partial, Trust::Suspect] {
             let found = of_fleet(&lossy(trust, None), true);
-            assert_eq!(found.len(), 2);
-            assert!(found.iter().all(|found| found.advice == SWITCH_FORMAT));
+            // Each engine has two findings with this advice.
+            let [merged] = found.try_into().unwrap();
+            assert_eq!(merged.advice, SWITCH_FORMAT);
+            assert!(merged.subject.ends_with(" and 997 more"), "{merged:?}");
         }
     }
 

@@ -127,6 +127,13 @@ async fn answer(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<Value>, StatusCode> {
+    if uri.path() == "/version" {
+        return Ok(Json(json!({"version": "0.36.0"})));
+    }
+    if body.is_empty() {
+        return Err(StatusCode::NOT_FOUND);
+    }
+
     let text = String::from_utf8_lossy(&body).into_owned();
     let has_key = headers.contains_key("authorization");
     engine.state().requests.push((text.clone(), has_key));
