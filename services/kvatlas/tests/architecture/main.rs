@@ -4,6 +4,7 @@
 //! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
 //! settings anew after a wanted change.
 
+mod engine_flags;
 mod features;
 mod manual;
 mod module_order;
