@@ -23,6 +23,15 @@ use crate::types::NodeId;
 
 const GUIDE: &str = "docs/guides/operate/store.md";
 
+const EXPECTED_ALL: &str = "all nodes of the store: with fewer, it may stop at the next loss";
+const EXPECTED_MAJORITY: &str = "more than half of the nodes";
+
+/// Whether the finding says that members are absent. A node that is itself cut off says so of all others.
+#[must_use]
+pub fn reports_absent_members(finding: &Diagnosis) -> bool {
+    [EXPECTED_ALL, EXPECTED_MAJORITY].contains(&finding.expected.as_str())
+}
+
 /// Periodically checks all members from one of them. Never returns.
 pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -174,7 +183,7 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
             part: Part::Store,
             subject: subject(member),
             seen: reason,
-            expected: "all nodes of the store: with fewer, it may stop at the next loss".to_owned(),
+            expected: EXPECTED_ALL.to_owned(),
             advice,
         });
     }
@@ -271,7 +280,7 @@ fn lost_majority(
         part: Part::Store,
         subject: format!("store {}", addresses.join(", ")),
         seen,
-        expected: "more than half of the nodes".to_owned(),
+        expected: EXPECTED_MAJORITY.to_owned(),
         advice: majority_advice(status, down),
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use common_live::ScorerLinkState;
 use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
+use indexer_store_raft::reports_absent_members;
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::onsets::ProblemStartTimes;
@@ -25,7 +26,13 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<D
         }
 
         let name = process.identity().name.as_str();
-        for finding in &process.status.process.findings {
+        let may_be_cut_off = is_node_outside_majority(process, processes);
+        let own = &process.status.process.findings;
+        for finding in own {
+            if reports_absent_members(finding) && (may_be_cut_off || is_named_in(finding, own)) {
+                continue;
+            }
+
             let same = shared
                 .iter_mut()
                 .find(|(known, names)| is_same(known, finding) && !names.contains(&name));
@@ -81,24 +88,47 @@ fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnos
 /// A process that stops is not ready, and neither is one that starts beside a ready one of its role. That
 /// is no fault of the cluster.
 fn is_in_rollout(process: &ClusterProcess, processes: &Processes) -> bool {
-    let stands_in = |other: &ClusterProcess| {
-        other.state == ProcessState::Ready && other.identity().role == process.identity().role
-    };
     match process.state {
         ProcessState::Stopping => true,
-        ProcessState::Starting => processes.present().any(stands_in),
+        ProcessState::Starting => has_ready_replica(process, processes),
         _ => false,
     }
 }
 
-/// What was seen may differ in a count or an age.
+/// A ready store node follows a leader, so a majority works. The ready nodes and the scorers then name
+/// the absent members.
+fn is_node_outside_majority(process: &ClusterProcess, processes: &Processes) -> bool {
+    process.identity().role == "store"
+        && process.state != ProcessState::Ready
+        && has_ready_replica(process, processes)
+}
+
+/// The finding about a lost majority names each absent node, with the reason.
+fn is_named_in(absent: &Diagnosis, findings: &[Diagnosis]) -> bool {
+    let with_reason = format!("{}: {}", absent.subject, absent.seen);
+    findings
+        .iter()
+        .any(|other| other.seen.contains(&with_reason))
+}
+
+fn has_ready_replica(process: &ClusterProcess, processes: &Processes) -> bool {
+    processes.present().any(|other| {
+        other.state == ProcessState::Ready && other.identity().role == process.identity().role
+    })
+}
+
+/// What was seen may differ in a count or an age, and in the error with which a store node was missed.
 fn is_same(one: &Diagnosis, other: &Diagnosis) -> bool {
     let words = |finding: &Diagnosis| {
         finding
             .seen
             .replace(|letter: char| letter.is_ascii_digit(), "")
     };
-    one.subject == other.subject && one.level == other.level && words(one) == words(other)
+    if one.subject != other.subject || one.level != other.level {
+        return false;
+    }
+
+    words(one) == words(other) || (reports_absent_members(one) && one.advice == other.advice)
 }
 
 fn has_vanished(process: &ClusterProcess) -> Diagnosis {
@@ -287,6 +317,80 @@ mod tests {
             process("b", LifecyclePhase::NotReady, &["heard 10 s ago", "full"]),
         ];
         assert_eq!(subjects(processes), ["replica (a, b)", "replica (b)"]);
+    }
+
+    fn lost_majority(seen: &str) -> Diagnosis {
+        Diagnosis {
+            level: Level::Error,
+            part: Part::Store,
+            subject: "majority".to_owned(),
+            seen: seen.to_owned(),
+            expected: "more than half of the nodes".to_owned(),
+            advice: String::new(),
+        }
+    }
+
+    fn node(name: &str, phase: LifecyclePhase, findings: Vec<Diagnosis>) -> ClusterProcess {
+        ClusterProcess::present(Status::of(ProcessStatus {
+            identity: ProcessDescription {
+                name: name.to_owned(),
+                role: "store".to_owned(),
+                ..ProcessDescription::default()
+            },
+            phase,
+            findings,
+        }))
+    }
+
+    #[test]
+    fn absent_store_nodes_are_listed_once_whatever_the_connection_errors() {
+        let seeing = |name, seen| node(name, LifecyclePhase::NotReady, vec![lost_majority(seen)]);
+
+        let processes = vec![seeing("a", "broken pipe"), seeing("b", "connection reset")];
+
+        assert_eq!(subjects(processes), ["majority (a, b)"]);
+    }
+
+    #[test]
+    fn absent_store_node_has_no_finding_beside_the_lost_majority_that_names_it() {
+        let absent = |subject: &str| Diagnosis {
+            subject: subject.to_owned(),
+            ..lost_majority("no answer")
+        };
+        let findings = vec![
+            lost_majority("no leader; node 1: no answer"),
+            absent("node 1"),
+            absent("node 2"),
+        ];
+
+        let found = subjects(vec![
+            node("a", LifecyclePhase::NotReady, findings),
+            node("b", LifecyclePhase::NotReady, Vec::new()),
+        ]);
+
+        assert_eq!(found, ["majority (a)", "node 2 (a)"]);
+    }
+
+    #[test]
+    fn lost_majority_at_a_cut_off_node_is_no_finding_while_another_node_is_ready() {
+        let beside = |phase| {
+            let findings = vec![
+                lost_majority("timed out"),
+                Diagnosis {
+                    subject: "disk".to_owned(),
+                    expected: "a fast disk".to_owned(),
+                    ..lost_majority("slow")
+                },
+            ];
+            let cut_off = node("a", LifecyclePhase::NotReady, findings);
+            subjects(vec![cut_off, node("b", phase, Vec::new())])
+        };
+
+        assert_eq!(beside(LifecyclePhase::Ready), ["disk (a)"]);
+        assert_eq!(
+            beside(LifecyclePhase::NotReady),
+            ["majority (a)", "disk (a)"]
+        );
     }
 
     #[test]
