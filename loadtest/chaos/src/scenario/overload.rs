@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::outages::BEYOND_LEASE;
 use super::processes::any_member;
 use super::{SHORTAGE_RULE, ScenarioRng};
+use crate::Backend;
 use crate::client::Client;
 use crate::diagnosis::Cause;
 use crate::fleet::MODEL;
@@ -56,13 +57,15 @@ pub(super) async fn cpu_limit(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
     lift_limit(world.cluster.member(chosen)?).await
 }
 
-/// `None` for Redis, which may do its work within the limit and does not report its CPU time.
+/// `None` for Redis, which may do its work within the limit and does not report its CPU time. Also for
+/// a standalone, which may have too little of it to answer `doctor`.
 fn cause_of_throttling(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Option<Cause>> {
-    let is_redis = world.backend().is_redis();
+    let backend = world.backend();
     let process = world.cluster.member(who)?;
 
     Ok(match who {
-        NetworkParty::Node(_) if is_redis => None,
+        _ if backend == Backend::Standalone => None,
+        NetworkParty::Node(_) if backend.is_redis() => None,
         NetworkParty::Node(id) => {
             Some(Cause::process("processes", process).or(Cause::store_node(id)))
         }
@@ -126,14 +129,22 @@ pub(super) async fn overloaded_scorer(
     }
 
     if world.diagnoses_faults() {
-        let cause =
-            Cause::process("processes", &scorer.member).or(Cause::process("calls", &scorer.member));
+        let cause = cause_of_overload(world, &scorer.member);
         tokio::select! {
             () = caller.keep_offering(capacity * LOAD) => {}
             () = world.hold_until_diagnosed(Duration::ZERO, &cause) => {}
         }
     }
     lift_limit(&scorer.member).await
+}
+
+/// The findings of a standalone have no process's name.
+fn cause_of_overload(world: &ChaosTestbed, scorer: &ProcessUnderTest) -> Cause {
+    if world.backend() == Backend::Standalone {
+        Cause::new("processes", "CPU time").or(Cause::new("calls", "scorer overload"))
+    } else {
+        Cause::process("processes", scorer).or(Cause::process("calls", scorer))
+    }
 }
 
 fn judge(world: &ChaosTestbed, codes: &[Code]) -> Result<()> {
