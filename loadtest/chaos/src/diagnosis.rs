@@ -74,8 +74,9 @@ impl Cause {
         let reporting = nodes.filter(|_| cluster.settings.backend == Backend::Raft);
         let vanished = reporting.map(|node| Self::process("processes", &node.member));
 
-        let unusable =
-            Self::new("store", "no majority").or(Self::new("index", "store unavailable"));
+        let unusable = Self::new("store", "no majority")
+            .or(Self::new("index", "store unavailable"))
+            .or(Self::new("index", "the store has been silent"));
         vanished.fold(unusable, Self::or)
     }
 

@@ -133,11 +133,13 @@ async fn stop_engine_until_diagnosed(world: &ChaosTestbed) -> Result<()> {
     world.fleet.restart(DEAD_ENGINE, Duration::ZERO).await
 }
 
+/// A held link would go unnoticed: the simulated engines have no ZMTP heartbeats, and the proxy's host
+/// answers TCP's keep-alive probes.
 fn cut_off_engine(world: &ChaosTestbed) -> Cause {
     let engine = NetworkParty::Engine(CUT_OFF_ENGINE);
     let links = &world.cluster.links;
     for ingestor in &world.cluster.ingestors {
-        links.set(ingestor.who, engine, LinkQuality::Held);
+        links.set(ingestor.who, engine, LinkQuality::Cut);
     }
     missing_engine(world, CUT_OFF_ENGINE)
 }
