@@ -123,8 +123,11 @@ groups:
     annotations:
       summary: A scorer cannot read what a peer cluster has cached, so Score leaves its matches out. `kvatlas doctor` says why.
   # A scorer that follows several stores has a series for each, with the label `cluster`.
+  # The `or` holds when all scorers have ended, and other processes still run.
   - alert: KVAtlasScorerWithoutStore
-    expr: min(max by (cluster) (kvatlas_scorer_live{job="kvatlas"})) == 0
+    expr: >-
+      min(max by (cluster) (kvatlas_scorer_live{job="kvatlas"})) == 0
+      or max(max_over_time(kvatlas_scorer_live{job="kvatlas"}[1d])) unless on () kvatlas_scorer_live{job="kvatlas"}
     for: 3m
     labels: {severity: critical, part: index}
     annotations:
@@ -143,14 +146,13 @@ groups:
     labels: {severity: warning, part: index}
     annotations:
       summary: The index of a scorer has reached scorer.index_memory. Raise the scorers' memory limit, or that setting.
-  # After a scale to zero, the index has only unheard engines too. So the pool must still list an engine,
-  # or no ingestor may be ready. The last `or` holds after ingest.forget_after has emptied the index.
+  # After a scale to zero, the index has only unheard engines too, but none counts as lost.
+  # The `or` holds after ingest.forget_after has emptied the index.
   - alert: KVAtlasNoEvents
     expr: >-
       max(kvatlas_scorer_unheard_publishers{job="kvatlas"} > 0
-      and kvatlas_scorer_unheard_publishers{job="kvatlas"} >= kvatlas_scorer_publishers{job="kvatlas"})
-      and (max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
-      or absent(kvatlas_ingest_connections{job="kvatlas"} unless kvatlas_process_ready{job="kvatlas"} == 0))
+      and kvatlas_scorer_unheard_publishers{job="kvatlas"} >= kvatlas_scorer_publishers{job="kvatlas"}
+      unless ignoring (cluster) kvatlas_scorer_lost_publishers{job="kvatlas"} == 0)
       or max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
       and max(kvatlas_scorer_publishers{job="kvatlas"}) == 0 and max(max_over_time(kvatlas_scorer_publishers{job="kvatlas"}[1d])) > 0
     for: 3m
@@ -171,9 +173,9 @@ groups:
     annotations:
       summary: KV events keep being lost. `kvatlas doctor` names the engines, and says what to do.
   # Either the scorers fail most calls, or no call succeeds and one of these holds:
-  # - Refusals have risen, and calls succeeded shortly before. A stranger's refusals do not rise when
+  # - Refusals have risen, and several calls succeeded shortly before. A stranger's refusals do not rise when
   #   the callers become idle. increase() misses the first calls of a series, so a new series counts too.
-  # - The alert has fired, and calls still fail.
+  # - The alert is firing, and calls still fail.
   # After a scale to zero, the scorers know only the configured models. The last `or` excuses that.
   - alert: KVAtlasScoreFailing
     expr: >-
@@ -182,11 +184,11 @@ groups:
       or (
       sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[2m]))
       > 1.5 * (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[5m] offset 5m)) or vector(0))
-      and on () (increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[7m]) > 0
-      or (kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 7m)
-      and ignoring (rpc, result) up{job="kvatlas"} offset 7m)
+      and on () (sum(increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[7m])) > 3
+      or sum((kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 7m)
+      and ignoring (rpc, result) up{job="kvatlas"} offset 7m) > 3)
       or sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result!="ok"}[10m])) > 0
-      and on () max_over_time(ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}[10m])
+      and on () ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}
       ) unless on () (increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[2m]) > 0
       or kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 2m
       or max(kvatlas_scorer_publishers{job="kvatlas"}) == 0 and on () rate(kvatlas_scorer_requests_total{job="kvatlas",result="not_found"}[2m]) > 0)

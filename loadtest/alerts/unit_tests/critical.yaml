@@ -71,10 +71,19 @@ tests:
     alertname: KVAtlasScorerWithoutStore
     exp_alerts: [{exp_labels: {severity: warning, part: index}}, {exp_labels: {severity: critical, part: index}}]
 
+- name: KVAtlasScorerWithoutStore is critical when all scorers have ended beside a ready store
+  interval: 1m
+  input_series:
+  - {series: 'up{job="kvatlas",pod="store"}', values: 1x10}
+  - {series: 'kvatlas_scorer_live{job="kvatlas",pod="a"}', values: 1 1 stale}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: KVAtlasScorerWithoutStore}
+  - {eval_time: 5m, alertname: KVAtlasScorerWithoutStore, exp_alerts: [{exp_labels: {severity: critical, part: index}}]}
+
 - name: KVAtlasNoEvents fires when the pool's engines are unheard, and lasts after they are forgotten
   interval: 1m
   input_series:
-  - {series: 'kvatlas_ingest_connections{job="kvatlas",pod="i"}', values: 3 0x59}
+  - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0 3 3 3 0x56}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x3 0x56}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3 3 3 0x56}
   - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0 3x59}
@@ -82,13 +91,13 @@ tests:
   - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
   - {eval_time: 60m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
 
-- name: KVAtlasNoEvents fires when the ingestors run and none is ready
+- name: KVAtlasNoEvents fires when all engines are lost, and there is no pool
   interval: 1m
   input_series:
-  - {series: 'kvatlas_ingest_connections{job="kvatlas",pod="i"}', values: 3x10}
-  - {series: 'kvatlas_process_ready{job="kvatlas",pod="i"}', values: 1 0x9}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x10}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
+  - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0x10}
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
 

@@ -61,7 +61,7 @@ tests:
   interval: 1m
   input_series:
   - {series: 'up{job="kvatlas",pod="i"}', values: 1x15}
-  - {series: 'kvatlas_ingest_connections{job="kvatlas",pod="i"}', values: 3 0x14}
+  - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0x15}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x9 0x5}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3x8 0x5}
   - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0x15}

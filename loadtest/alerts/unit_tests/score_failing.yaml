@@ -76,6 +76,25 @@ tests:
   promql_expr_test:
   - {eval_time: 30m, expr: 'max_over_time(ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}[30m])', exp_samples: []}
 
+- name: a stranger beside a rare caller wakes nobody
+  interval: 1m
+  input_series:
+  - {series: 'up{job="kvatlas",pod="a"}', values: 1x49}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 1x9 2x9 3x9 4x9 5x9}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="unauthenticated"}', values: _x20 2+2x29}
+  promql_expr_test:
+  - {eval_time: 49m, expr: 'max_over_time(ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}[49m])', exp_samples: []}
+
+- name: after a recovery, idle callers do not bring the alert back
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+100x10 1000x9 1001x19}
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="unavailable"}', values: 0x10 100+100x9 1000x19}
+  alert_rule_test:
+  - {eval_time: 20m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
+  promql_expr_test:
+  - {eval_time: 40m, expr: 'max_over_time(ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}[17m])', exp_samples: []}
+
 - name: a stranger at an idle service wakes nobody
   interval: 1m
   input_series:

@@ -22,7 +22,7 @@ use router_admin::PoolListing;
 use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::departures::Departures;
-pub(crate) use self::gauge::MissingEnginesGauge;
+pub(crate) use self::gauge::CoverageGauges;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
 use crate::names::address_of;
 use crate::onsets::ProblemStartTimes;

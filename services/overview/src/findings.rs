@@ -127,7 +127,7 @@ impl ClusterDiagnosticSnapshot {
     }
 }
 
-/// One finding for each subject, with the causes first.
+/// All findings, with the causes first. They are not merged.
 pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let departures = evidence.departures();
 

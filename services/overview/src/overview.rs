@@ -26,7 +26,7 @@ use crate::cluster::{
     check_silences, follow_other_hashes, merge_pools,
 };
 use crate::comparison::RoundRobinComparison;
-use crate::coverage::{AbsenceKey, EngineCoverage, MissingEnginesGauge};
+use crate::coverage::{AbsenceKey, CoverageGauges, EngineCoverage};
 use crate::findings::{
     self, ClusterDiagnosticSnapshot, FailingCallsCheck, NamedStore, OverloadCheck, SILENT_AFTER_S,
     SharedStoreCheck, examine, not_ready,
@@ -77,13 +77,13 @@ pub struct Overview {
     unreported_stores: ProblemStartTimes<NamedStore>,
     unindexed_engines: ProblemStartTimes<AbsenceKey>,
     /// Set in a process with a scorer.
-    missing_engines: Option<MissingEnginesGauge>,
+    coverage_gauges: Option<CoverageGauges>,
 }
 
 impl Overview {
     pub fn new(parts: ProcessComponentHandles) -> Arc<Self> {
         let has_scorer = parts.scorer.is_some();
-        let missing_engines = has_scorer.then(|| MissingEnginesGauge::new(&parts.metrics));
+        let coverage_gauges = has_scorer.then(|| CoverageGauges::new(&parts.metrics));
 
         Arc::new(Self {
             parts,
@@ -94,7 +94,7 @@ impl Overview {
             unreached_scorers: ProblemStartTimes::default(),
             unreported_stores: ProblemStartTimes::default(),
             unindexed_engines: ProblemStartTimes::default(),
-            missing_engines,
+            coverage_gauges,
         })
     }
 
@@ -331,11 +331,15 @@ impl Overview {
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
                 }
 
-                // The loss of all ingestors mends no engine.
-                if let Some(gauge) = &self.missing_engines
-                    && !evidence.ingestors.is_empty()
+                if let (Some(gauges), Some((publishers, _))) =
+                    (&self.coverage_gauges, &evidence.index)
                 {
-                    gauge.set(&evidence.coverage);
+                    gauges.set_lost(publishers, &evidence.departures());
+
+                    // The loss of all ingestors mends no engine.
+                    if !evidence.ingestors.is_empty() {
+                        gauges.set_missing(&evidence.coverage);
+                    }
                 }
                 diagnosis::count_in_all(diagnosis::summarize(&examine(&evidence)).len());
             }

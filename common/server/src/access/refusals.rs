@@ -19,6 +19,9 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// Further callers in one period get no line.
 const LOGGED_CALLERS_MAX: usize = 32;
 
+/// Callers behind one proxy differ in their reasons, but one address must not take all lines.
+const REASONS_PER_ADDRESS_MAX: usize = 4;
+
 /// Callers choose their paths, and the names that they claim.
 const TEXT_CHARS_MAX: usize = 200;
 
@@ -68,13 +71,12 @@ impl Refusal<'_> {
 #[derive(Default)]
 struct LoggedCallers {
     period_began: Option<Instant>,
-    /// Callers behind one proxy differ in their reasons.
     callers: BTreeSet<(Option<IpAddr>, String)>,
     not_logged: u64,
 }
 
 impl LoggedCallers {
-    /// `None` if the refusal gets no line. Otherwise the number of refusals since the last line.
+    /// `None` if the refusal gets no line. Otherwise how many have got none since the last line.
     fn admit(&mut self, address: Option<IpAddr>, reason: &str) -> Option<u64> {
         if self
             .period_began
@@ -84,7 +86,9 @@ impl LoggedCallers {
             self.callers.clear();
         }
 
-        let has_room = self.callers.len() < LOGGED_CALLERS_MAX;
+        let of_address = self.callers.iter().filter(|(known, _)| *known == address);
+        let has_room =
+            self.callers.len() < LOGGED_CALLERS_MAX && of_address.count() < REASONS_PER_ADDRESS_MAX;
         if has_room && self.callers.insert((address, reason.to_owned())) {
             Some(std::mem::take(&mut self.not_logged))
         } else {
@@ -113,6 +117,16 @@ mod tests {
 
         tokio::time::advance(LOG_PERIOD).await;
         assert_eq!(logged.admit(host(1), "no token"), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_with_many_reasons_hides_no_other() {
+        let mut logged = LoggedCallers::default();
+
+        let lines = (0..100).filter_map(|name| logged.admit(host(1), &format!("account {name}")));
+
+        assert_eq!(lines.count(), REASONS_PER_ADDRESS_MAX);
+        assert!(logged.admit(host(2), "a revoked token").is_some());
     }
 
     #[tokio::test(start_paused = true)]

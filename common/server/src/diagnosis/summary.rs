@@ -17,13 +17,13 @@ pub fn some_names(names: &[&str]) -> String {
     }
 }
 
-/// Merges the findings that have the same remedy, at the position of the first. A few that differ in
-/// more than their subjects stay apart, since merging would hide what was seen.
+/// Merges the findings that have the same remedy, at the position of the first. Those of a few subjects
+/// stay apart if they differ in more than their subjects, since merging would hide what was seen.
 #[must_use]
 pub fn summarize(findings: &[Diagnosis]) -> Vec<Diagnosis> {
     let mut summary = Vec::new();
     for alike in by_remedy(findings) {
-        if alike.len() > NAMES_MAX || differ_only_in_subject(&alike) {
+        if subjects(&alike).len() > NAMES_MAX || differ_only_in_subject(&alike) {
             summary.push(merge(&alike));
         } else {
             summary.extend(alike.into_iter().cloned());
@@ -55,11 +55,13 @@ fn differ_only_in_subject(alike: &[&Diagnosis]) -> bool {
         .all(|other| other.seen == first.seen && other.expected == first.expected)
 }
 
-fn merge(alike: &[&Diagnosis]) -> Diagnosis {
+fn subjects<'a>(alike: &[&'a Diagnosis]) -> Vec<&'a str> {
     let mut named = BTreeSet::new();
     let subjects = alike.iter().map(|finding| finding.subject.as_str());
-    let subjects = Vec::from_iter(subjects.filter(|subject| named.insert(*subject)));
+    subjects.filter(|subject| named.insert(*subject)).collect()
+}
 
+fn merge(alike: &[&Diagnosis]) -> Diagnosis {
     let text_of_first = |text: fn(&Diagnosis) -> &str| {
         let first = text(alike[0]);
         if alike.iter().all(|other| text(other) == first) {
@@ -70,7 +72,7 @@ fn merge(alike: &[&Diagnosis]) -> Diagnosis {
     };
 
     Diagnosis {
-        subject: some_names(&subjects),
+        subject: some_names(&subjects(alike)),
         seen: text_of_first(|finding| &finding.seen),
         expected: text_of_first(|finding| &finding.expected),
         ..alike[0].clone()
@@ -114,5 +116,8 @@ mod tests {
 
         assert_eq!(summarize(&equal), [finding("a, b", "down", "fix")]);
         assert_eq!(summarize(&different), different);
+
+        let of_one_subject = ["1", "2", "3", "4"].map(|seen| finding("pool", seen, "fix"));
+        assert_eq!(summarize(&of_one_subject), of_one_subject);
     }
 }

@@ -1,5 +1,7 @@
 //! The metrics `kvatlas_epp_*` about a picker's scorers, engines and source of endpoints.
 
+use std::collections::BTreeSet;
+
 use common_server::metrics::Scrape;
 use router_decision::Scorers;
 use router_discovery::SourceStatus;
@@ -65,8 +67,9 @@ fn read_engines_not_up(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
         "1 for each engine that is not up",
     );
 
-    // Further engines behind the same address would repeat a series.
-    for engine in snapshot.all().filter(|engine| engine.id.url == 0) {
+    // Several engines behind one address may have the same labels.
+    let mut listed = BTreeSet::new();
+    for engine in snapshot.all() {
         let Some(cause) = engine.cause().filter(|_| !engine.is_worker()) else {
             continue;
         };
@@ -77,7 +80,9 @@ fn read_engines_not_up(scrape: &mut Scrape, snapshot: &PoolSnapshot) {
             ("state", explanation.state.as_str()),
             ("cause", explanation.label),
         ];
-        metric.add(&labels, 1_u64);
+        if listed.insert(labels.map(|(_, value)| value.to_owned())) {
+            metric.add(&labels, 1_u64);
+        }
     }
 }
 

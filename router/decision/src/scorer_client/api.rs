@@ -140,7 +140,7 @@ impl GrpcScorer {
         let advice = TLS_SETTINGS.advice(&seen, self.scorer.is_encrypted)?;
         Some(Diagnosis {
             level: Level::Error,
-            part: Part::Calls,
+            part: Part::Setup,
             subject: format!("scorer {}", self.scorer.address),
             seen,
             expected: "a connection".to_owned(),

@@ -417,19 +417,20 @@ fn dashboard_merges_findings_and_lists_their_cause_first() {
 }
 
 #[test]
-fn dashboard_folds_away_all_but_the_first_findings() {
+fn dashboard_folds_away_the_findings_after_the_first_error() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());
 
     browser.run(
-        "const findings = [1, 2, 3, 4].map((n) => ({ level: 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
+        "const findings = [1, 2, 3, 4, 5].map((n) => ({ level: n > 3 ? 'error' : 'warning', subject: `e${n}`, seen: `${n} lost`, advice: 'a' }));
          const real = fetch;
          fetch = async (...call) => Response.json({ ...(await (await real(...call)).json()), merged_findings: findings });",
     );
     browser.click("#more summary");
 
     browser.shows("#findings article:first-child", "1 lost");
-    browser.shows("#more article", "4 lost");
+    browser.shows("#findings article:last-child", "4 lost");
+    browser.shows("#more article", "5 lost");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Endpoints that change while requests are served.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, free_address, wait_for};
@@ -144,6 +145,24 @@ fn doctor_merges_the_findings_of_dead_engines_and_lists_each_on_request() {
         merged.contains(" and 3 more\n") && merged.contains("kvatlas doctor --all"),
         "{merged}"
     );
+}
+
+#[test]
+fn dead_engines_behind_one_address_have_a_series_for_the_alerts() {
+    let address = free_address();
+    let [first, second] = ["a", "b"].map(|path| format!("http://{address}/{path}"));
+    let gateway = start(
+        Role::Gateway,
+        &["--endpoint", &first, "--endpoint", &second],
+    );
+
+    let metrics = wait_for("series", || {
+        Some(gateway.get("/metrics").1).filter(|all| all.contains("engines_not_up{"))
+    });
+
+    let series = Vec::from_iter(metrics.lines().filter(|it| it.contains("engines_not_up{")));
+    assert!(series.iter().all(|it| it.contains(&address)), "{series:?}");
+    assert_eq!(BTreeSet::from_iter(&series).len(), series.len());
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl MissingEventsCause {
             part,
             subject: format!("endpoint {name}"),
             seen: format!("no KV events reach the index: {seen}"),
-            expected: format!("an ingestor that receives the KV events of {address}"),
+            expected: "an ingestor that receives its KV events".to_owned(),
             advice: advice.to_owned(),
         }
     }
@@ -77,15 +77,16 @@ impl MissingEventsCause {
                 "KVAtlas reads only those of vLLM and SGLang",
                 "remove the endpoint, or route to it with a gateway, which estimates its cache",
             ),
+            // With `gateway.engine_key`, a gateway would stop forwarding its clients' keys.
             Self::WantsKey => (
                 "it answers /v1/models with 401, so KVAtlas lacks its API key or has a wrong one",
                 "save the engines' API key in a file, and start KVAtlas with --set \
-                 gateway.engine_key=FILE (in the chart, config.gateway.engine_key)",
+                 epp.scrape.key_file=FILE (in the chart, config.epp.scrape.key_file)",
             ),
             Self::NoModel => (
                 "it gives the ingestor no model at /v1/models",
                 "check that this is the engine's HTTP port, and that a proxy in front of it forwards \
-                 that path. If the engine has an API key, name its file in gateway.engine_key",
+                 that path. If the engine has an API key, name its file in epp.scrape.key_file",
             ),
             Self::NoSocket => (
                 "it listens on no port for them, and has not connected to an ingestor",

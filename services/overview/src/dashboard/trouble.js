@@ -10,7 +10,7 @@ import { count, find, plain, some } from './table.js';
  * @import { Tone } from './draw.js'
  */
 
-/** Findings that are shown before the rest is folded away. */
+/** Findings that are shown before the rest is folded away. The first error is always shown. */
 const SHOWN = 3;
 
 /** A smaller share of failed requests is no trouble of the fleet. */
@@ -159,10 +159,11 @@ export function showTrouble(overview) {
   const calm = overview.has_pool ? 'Nothing is wrong.' : 'No findings. Only a gateway or picker can say whether the engines work, and none reports to this process.';
   const aside = failing >= FAILING && overview.index ? link('#requests?status=failed', 'See the requests') : !troubles.length && (findings.length ? `${fine}.` : calm);
   showVerdict(tone, said.join('. '), aside);
-  redraw(find('#findings'), ...findings.slice(0, SHOWN).map(article));
-  find('#more').hidden = findings.length <= SHOWN;
-  redraw(find('#more summary'), counted(findings.length - SHOWN, 'more finding'));
-  redraw(find('#more div'), ...findings.slice(SHOWN, 200).map(article));
+  const shown = Math.max(SHOWN, findings.indexOf(errors[0]) + 1);
+  redraw(find('#findings'), ...findings.slice(0, shown).map(article));
+  find('#more').hidden = findings.length <= shown;
+  redraw(find('#more summary'), counted(findings.length - shown, 'more finding'));
+  redraw(find('#more div'), ...findings.slice(shown, 200).map(article));
 }
 
 /** Also in the head of every view, and in the browser's tab. @param {Tone} tone @param {string} text @param {Node | string | false} aside */

@@ -111,6 +111,35 @@ fn findings_name_engines_without_kv_events_and_unreachable_scorers() {
 }
 
 #[test]
+fn silent_engine_counts_as_lost_until_it_leaves_the_pool() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("engines.txt");
+    let [staying, ending] = [(); 2].map(|()| gateway::engine());
+    std::fs::write(&file, format!("{staying}\n{ending}\n")).expect("written");
+
+    let cluster = Cluster::start(1, &[]);
+    let scorer = cluster.scorer(&[]);
+    let manifests = format!("epp.manifests=[{}]", file.display());
+    let ingestor = cluster.ingestor(&["--scorer", &scorer.grpc(), "--set", &manifests]);
+    let await_metric = |name: &str, count: f64| {
+        wait_for(name, || (scorer.metric(name) == Some(count)).then_some(()));
+    };
+
+    let mut publisher = engine(&[&ingestor], &ending, &[]);
+    publisher.publish(1);
+    await_metric("kvatlas_scorer_publishers", 1.0);
+    drop(publisher);
+    await_metric("kvatlas_scorer_lost_publishers", 1.0);
+
+    std::fs::write(&file, format!("{staying}\n")).expect("written");
+    await_metric("kvatlas_scorer_lost_publishers", 0.0);
+    assert_eq!(
+        scorer.metric("kvatlas_scorer_unheard_publishers"),
+        Some(1.0)
+    );
+}
+
+#[test]
 fn ingestor_reports_an_unreadable_pool_file_until_it_is_readable() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("engines.txt");
