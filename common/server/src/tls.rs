@@ -7,10 +7,12 @@ mod checks;
 mod client;
 mod provider;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -28,6 +30,21 @@ use crate::reload::ReloadTimer;
 
 static FAILED_HANDSHAKES: LazyLock<Counters<1>> = LazyLock::new(Counters::default);
 
+static REJECTED_HANDSHAKES: LazyLock<Mutex<RejectedHandshakes>> = LazyLock::new(Mutex::default);
+
+/// The handshakes at this process's ports that have failed because of either side's TLS settings.
+#[derive(Debug, Clone, Default)]
+pub struct RejectedHandshakes {
+    pub count: u64,
+    pub last_client: Option<IpAddr>,
+    pub last_error: String,
+}
+
+#[must_use]
+pub fn rejected_handshakes() -> RejectedHandshakes {
+    REJECTED_HANDSHAKES.lock().clone()
+}
+
 pub(crate) fn register(registry: &mut Registry) {
     checks::register(registry);
     registry.declare_as(
@@ -37,11 +54,16 @@ pub(crate) fn register(registry: &mut Registry) {
     );
 }
 
-pub(crate) fn count_failed_handshake(error: &std::io::Error) {
-    let reason = match error.kind() {
-        std::io::ErrorKind::InvalidData => "rejected",
-        _ => "closed",
-    };
+pub(crate) fn count_failed_handshake(error: &std::io::Error, client: Option<IpAddr>) {
+    let is_rejected = error.kind() == std::io::ErrorKind::InvalidData;
+    if is_rejected {
+        let mut rejected = REJECTED_HANDSHAKES.lock();
+        rejected.count += 1;
+        rejected.last_client = client;
+        rejected.last_error = error.to_string();
+    }
+
+    let reason = if is_rejected { "rejected" } else { "closed" };
     FAILED_HANDSHAKES.get_or_create(&[("reason", reason)]).inc();
 }
 

@@ -173,8 +173,9 @@ groups:
     annotations:
       summary: KV events keep being lost. `kvatlas doctor` names the engines, and says what to do.
   # Either the scorers fail most calls, or no call succeeds and one of these holds:
-  # - Refusals have risen, and several calls succeeded shortly before. A stranger's refusals do not rise when
-  #   the callers become idle. increase() misses the first calls of a series, so a new series counts too.
+  # - Refused calls and TLS handshakes have risen, and several calls succeeded shortly before. A stranger's
+  #   refusals do not rise when the callers become idle.
+  #   increase() misses the first calls of a series, so a new series counts too.
   # - The alert is firing, and calls still fail.
   # After a scale to zero, the scorers know only the configured models. The last `or` excuses that.
   - alert: KVAtlasScoreFailing
@@ -182,12 +183,15 @@ groups:
       sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"resource_exhausted|unavailable|deadline_exceeded|internal"}[2m]))
       > (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[2m])) or vector(0))
       or (
-      sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[2m]))
-      > 1.5 * (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[5m] offset 5m)) or vector(0))
+      sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[2m])
+      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[2m]))
+      > 1.5 * (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[5m] offset 5m)
+      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[5m] offset 5m)) or vector(0))
       and on () (sum(increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[7m])) > 3
       or sum((kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 7m)
       and ignoring (rpc, result) up{job="kvatlas"} offset 7m) > 3)
-      or sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result!="ok"}[10m])) > 0
+      or sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result!="ok"}[10m])
+      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[10m])) > 0
       and on () ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}
       ) unless on () (increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[2m]) > 0
       or kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 2m

@@ -51,6 +51,15 @@ tests:
   alert_rule_test:
   - {eval_time: 15m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
 
+- name: callers whom a new certificate authority locks out are critical, and stay so
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+100x10 1000x19}
+  - {series: 'kvatlas_tls_handshake_failures_total{job="kvatlas",pod="a",reason="rejected"}', values: _x11 5+5x19}
+  alert_rule_test:
+  - {eval_time: 15m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
+  - {eval_time: 30m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
+
 - name: a revoked token is critical beside a stranger
   interval: 1m
   input_series:

@@ -85,6 +85,10 @@ pub enum ScrapeSettingsError {
 }
 
 impl MonitorSettings {
+    pub(crate) fn has_key(&self) -> bool {
+        !matches!(self.key, EngineApiKey::None)
+    }
+
     /// Checks ranges and relations.
     pub fn validate(&self) -> Result<(), ScrapeSettingsError> {
         if self.interval < Duration::from_millis(10) {

@@ -11,7 +11,7 @@ use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels
 use parking_lot::Mutex;
 use scorer_analytics::SavingsTally;
 
-use crate::query_totals::{LastFailure, QueryTotals};
+use crate::query_totals::{LastFailure, PrevailingFailure, QueryTotals};
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [
@@ -98,7 +98,7 @@ pub struct ScorerMetrics {
     panics: Counter,
     pub(crate) engine_prompts: Counters<1>,
     totals: Arc<Mutex<QueryTotals>>,
-    last_failure: Arc<Mutex<Option<LastFailure>>>,
+    failure: Arc<Mutex<PrevailingFailure>>,
     pub(crate) routes: RouteMetrics,
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
@@ -145,7 +145,7 @@ impl Default for ScorerMetrics {
                 "Prompts whose token ids a query needed from an engine, by result",
             ),
             totals: Arc::default(),
-            last_failure: Arc::default(),
+            failure: Arc::default(),
             routes: RouteMetrics::declare(&mut registry),
             links: LinkMetrics::declare(&mut registry),
             causes: Arc::default(),
@@ -183,9 +183,9 @@ impl ScorerMetrics {
         self.totals.lock().clone()
     }
 
-    /// The latest of the calls that [`QueryTotals::faults`] counts.
+    /// A recent and typical one of the calls that [`QueryTotals::faults`] counts.
     pub fn last_failure(&self) -> Option<LastFailure> {
-        self.last_failure.lock().clone()
+        self.failure.lock().last.clone()
     }
 
     /// `best` is the part of the prompt's `tokens` that the best endpoint or peer can reuse.
@@ -204,7 +204,7 @@ impl ScorerMetrics {
 
         let is_fault = self.totals.lock().count_failure(call.status, call.origin);
         if is_fault {
-            *self.last_failure.lock() = Some(LastFailure::of(call));
+            self.failure.lock().note(call);
         }
     }
 

@@ -25,12 +25,37 @@ pub struct LastFailure {
 }
 
 impl LastFailure {
-    pub(crate) fn of(call: FailedCall<'_>) -> Self {
+    fn of(call: FailedCall<'_>) -> Self {
         let code = error_code(call.status);
         Self {
             status: call.status,
             reason: format!("{code}: {:.REASON_CHARS_MAX$}", call.reason),
             caller: call.origin.address,
+        }
+    }
+}
+
+/// Keeps the last failure with the status that most recent failures have (Boyer and Moore's majority vote).
+#[derive(Debug, Default)]
+pub(crate) struct PrevailingFailure {
+    pub(crate) last: Option<LastFailure>,
+    lead: u32,
+}
+
+impl PrevailingFailure {
+    /// So many failures with another status replace even a long-lasting one.
+    const LEAD_MAX: u32 = 8;
+
+    pub(crate) fn note(&mut self, call: FailedCall<'_>) {
+        let is_other = self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.status != call.status);
+        if is_other && self.lead > 0 {
+            self.lead -= 1;
+        } else {
+            self.lead = Self::LEAD_MAX.min(self.lead + 1);
+            self.last = Some(LastFailure::of(call));
         }
     }
 }
@@ -140,5 +165,30 @@ impl QueryTotals {
             matched_tokens: operation(self.matched_tokens, other.matched_tokens),
             latencies: latencies.collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stray_failure_does_not_replace_the_prevailing_one() {
+        let mut prevailing = PrevailingFailure::default();
+        let mut status_after = |status, calls| {
+            for _ in 0..calls {
+                prevailing.note(FailedCall {
+                    status,
+                    reason: "",
+                    origin: CallOrigin::OWN_PICKER,
+                    elapsed: Duration::ZERO,
+                });
+            }
+            prevailing.last.as_ref().unwrap().status
+        };
+
+        assert_eq!(status_after(401, 1_000), 401);
+        assert_eq!(status_after(404, 1), 401);
+        assert_eq!(status_after(404, PrevailingFailure::LEAD_MAX), 404);
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use common_server::diagnosis::{Diagnosis, Level, some_names};
 use indexer_ingest::IngestReport;
-use proto_api::v1::EndpointInfo;
+use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 
 use self::cause::MissingEventsCause;
@@ -24,7 +24,7 @@ pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::departures::Departures;
 pub(crate) use self::gauge::CoverageGauges;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
-use crate::names::address_of;
+use crate::names::{address_of, stores_in_state};
 use crate::onsets::ProblemStartTimes;
 
 /// An engine gets this long to open its ports, and to be found and asked by an ingestor.
@@ -105,7 +105,13 @@ impl EngineCoverage {
     }
 
     /// A store that is not loaded has one finding, and nothing is known of its engines.
-    pub(crate) fn excuse_stores(&mut self, clusters: &BTreeSet<&str>) {
+    pub(crate) fn excuse_unloaded_stores(&mut self, stats: &StatsResponse) {
+        let clusters = stores_in_state(stats, ReplicaState::Starting);
+        let is_only_store = clusters.is_empty() && stats.state() == ReplicaState::Starting;
+        if is_only_store {
+            self.unindexed.clear();
+        }
+
         self.unindexed.retain(|engine| {
             !engine
                 .cluster

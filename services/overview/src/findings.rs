@@ -40,7 +40,7 @@ pub(crate) use self::unreported_stores::{NamedStore, unreported_stores};
 use crate::cluster::{Backlog, PickerPools};
 use crate::coverage::{Departures, EngineCoverage};
 use crate::learning::{FleetLearningProgress, waits_for_prompts};
-use crate::names::publisher_name;
+use crate::names::{publisher_name, stores_in_state};
 
 /// Seconds after which a silent publisher is worth a finding.
 pub const SILENT_AFTER_S: u64 = 300;
@@ -50,6 +50,9 @@ const AWAITS_CANDIDATES: &str = "Engines are added when a Pick call names them a
 
 const ONLY_PEERS: &str = "No engine is known here, so Score answers only for the peer clusters. If this \
     cluster has engines, check their addresses or their pods' labels, and their KV events.";
+
+const SCALED_TO_ZERO: &str = "The pool lists no engine any more. Unless you have scaled it to zero, \
+    check the engines' pods and their labels.";
 
 const AWAITS_PROMPTS: &str = "Blocks are waiting because KVAtlas missed the KV events of their prefix, \
     usually a system prompt. KVAtlas learns a prefix from the prompts that it routes or scores. If it \
@@ -71,6 +74,8 @@ pub struct ClusterDiagnosticSnapshot {
     pub pool: Option<PoolListing>,
     /// The pool is empty, and callers of `Pick` are to bring its engines.
     pub awaits_candidates: bool,
+    /// The index has had KV events since this process started.
+    pub had_events: bool,
     pub coverage: EngineCoverage,
     pub shared_tiers: Vec<SharedTierSettings>,
     pub backlog: Backlog,
@@ -99,6 +104,9 @@ impl ClusterDiagnosticSnapshot {
         if self.scores_only_peers() && !has_events {
             hints.push(ONLY_PEERS.to_owned());
         }
+        if self.is_scaled_to_zero() {
+            hints.push(SCALED_TO_ZERO.to_owned());
+        }
         let mut of_peers = self.peers().iter().filter_map(|peer| peer.engines);
         if of_peers.any(|engines| engines.caveat().is_some()) {
             hints.push(INCOMPLETE_PEERS.to_owned());
@@ -115,6 +123,11 @@ impl ClusterDiagnosticSnapshot {
     /// Whether the scorer has peers, and no pool expects an engine in its index.
     fn scores_only_peers(&self) -> bool {
         !self.peers().is_empty() && self.pool.is_none() && self.coverage.unindexed.is_empty()
+    }
+
+    /// A pool that has never had an engine is more likely a mistake in the set-up.
+    fn is_scaled_to_zero(&self) -> bool {
+        self.had_events && self.departures().have_all_left()
     }
 
     pub(crate) fn departures(&self) -> Departures {
@@ -198,6 +211,7 @@ fn examine_publishers(
     let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
     let needs_no_events = evidence.awaits_candidates
         || evidence.scores_only_peers()
+        || evidence.is_scaled_to_zero()
         || evidence.pool.as_ref().is_some_and(has_only_peers);
     if !has_heard_events && needs_no_events {
         return Vec::new();
@@ -236,18 +250,6 @@ fn examine_publishers(
     publishers::endpoints(endpoints, now_s, evidence.silent_after_s, &context)
 }
 
-/// Their names. Empty for a scorer with one store.
-pub(crate) fn stores_in_state(stats: &StatsResponse, state: ReplicaState) -> BTreeSet<&str> {
-    let stores = stats
-        .stores
-        .iter()
-        .filter_map(|store| store.standing.as_ref());
-    stores
-        .filter(|store| store.state() == state)
-        .map(|store| store.cluster.as_str())
-        .collect()
-}
-
 fn has_only_peers(pool: &PoolListing) -> bool {
     !pool.endpoints.is_empty()
         && pool
@@ -277,6 +279,29 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn empty_index_is_only_a_hint_after_a_scale_to_zero() {
+        for (had_events, cluster, is_planned) in [
+            (true, json!("c"), true),
+            (false, json!("c"), false),
+            (true, json!(null), false),
+        ] {
+            let report = json!({"findings": [], "publishers": [], "cluster": cluster});
+            let evidence = ClusterDiagnosticSnapshot {
+                index: Some((Vec::new(), StatsResponse::default())),
+                ingestors: vec![Arc::new(serde_json::from_value(report).unwrap())],
+                had_events,
+                ..ClusterDiagnosticSnapshot::default()
+            };
+
+            assert_eq!(examine(&evidence).is_empty(), is_planned);
+            assert_eq!(
+                evidence.hint().as_deref() == Some(SCALED_TO_ZERO),
+                is_planned
+            );
+        }
+    }
 
     #[test]
     fn pool_without_a_usable_decode_engine_raises_a_finding() {

@@ -1,6 +1,8 @@
-//! How pools and engines are named to operators.
+//! How pools, engines and stores are named to operators.
 
-use proto_api::v1::EndpointInfo;
+use std::collections::BTreeSet;
+
+use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
 
 /// The name of a pool without manifests.
 pub const FIXED_POOL: &str = "default/fixed";
@@ -11,6 +13,18 @@ pub(crate) fn publisher_name(endpoint: &EndpointInfo) -> String {
         "{}/{}#{}",
         endpoint.cluster, endpoint.address, endpoint.rank
     )
+}
+
+/// Their names. Empty for a scorer with one store.
+pub(crate) fn stores_in_state(stats: &StatsResponse, state: ReplicaState) -> BTreeSet<&str> {
+    let stores = stats
+        .stores
+        .iter()
+        .filter_map(|store| store.standing.as_ref());
+    stores
+        .filter(|store| store.state() == state)
+        .map(|store| store.cluster.as_str())
+        .collect()
 }
 
 /// The cluster in `cluster/address#rank`.

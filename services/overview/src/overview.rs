@@ -9,6 +9,7 @@ use common_live::LiveViewMember;
 use common_server::admin::Readiness;
 use common_server::diagnosis::{self, Diagnosis};
 use common_server::metrics::Metrics;
+use common_server::tls::{RejectedHandshakes, rejected_handshakes};
 use indexer_ingest::{IngestReport, IngestorHandle};
 use parking_lot::Mutex;
 use proto_api::Failure;
@@ -71,6 +72,7 @@ pub struct Overview {
     pub(crate) parts: ProcessComponentHandles,
     pub(crate) index_history: Mutex<IndexHistory>,
     was_ready: AtomicBool,
+    had_events: AtomicBool,
     others: DecodedProcessStatusCache,
     disagreements: PickerDisagreements,
     unreached_scorers: ProblemStartTimes<String>,
@@ -89,6 +91,7 @@ impl Overview {
             parts,
             index_history: Mutex::default(),
             was_ready: AtomicBool::new(false),
+            had_events: AtomicBool::new(false),
             others: DecodedProcessStatusCache::default(),
             disagreements: PickerDisagreements::default(),
             unreached_scorers: ProblemStartTimes::default(),
@@ -269,17 +272,20 @@ impl Overview {
         let awaits_candidates =
             endpoints.is_empty() && pickers.any(|picker| picker.takes_candidates);
 
-        let mut coverage = match &index {
-            Some((indexed, _)) => EngineCoverage::of(indexed, &ingestors, pool.as_ref()),
-            None => EngineCoverage::default(),
-        };
-        if let Some((_, stats)) = &index {
-            coverage.excuse_stores(&findings::stores_in_state(stats, ReplicaState::Starting));
+        let mut coverage = EngineCoverage::default();
+        if let Some((indexed, stats)) = &index {
+            coverage = EngineCoverage::of(indexed, &ingestors, pool.as_ref());
+            coverage.excuse_unloaded_stores(stats);
         }
         if asking.is_none() {
             coverage.note(&self.unindexed_engines);
         }
         coverage.excuse_recent(&self.unindexed_engines);
+
+        let mut indexed = index.iter().flat_map(|(endpoints, _)| endpoints);
+        if indexed.any(|endpoint| endpoint.incarnation > 0) {
+            self.had_events.store(true, Ordering::Relaxed);
+        }
 
         Ok(ClusterDiagnosticSnapshot {
             index,
@@ -287,6 +293,7 @@ impl Overview {
             of_processes,
             pool,
             awaits_candidates,
+            had_events: self.had_events.load(Ordering::Relaxed),
             coverage,
             shared_tiers: self.parts.shared_tiers.clone(),
             backlog,
@@ -316,7 +323,12 @@ impl Overview {
             let queries = scorer.map(|scorer| scorer.metrics().totals());
             overload.note(queries.as_ref(), decisions.as_deref());
             if let Some((scorer, totals)) = scorer.zip(queries) {
-                failing_calls.note(totals, scorer.metrics().last_failure());
+                // The handshakes at a gateway are those of the engines' clients.
+                let handshakes = match self.parts.identity.role.as_str() {
+                    "gateway" => RejectedHandshakes::default(),
+                    _ => rejected_handshakes(),
+                };
+                failing_calls.note(totals, scorer.metrics().last_failure(), handshakes);
             }
 
             let processes = self.processes(None).await;

@@ -174,7 +174,8 @@ impl Connection {
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut OpenIo>> {
         if let ConnectionIo::Handshake(accept) = &mut self.io {
             let tls = ready!(accept.as_mut().poll(context)).inspect_err(|error| {
-                count_failed_handshake(error);
+                let address = self.client.address();
+                count_failed_handshake(error, address.map(|address| address.ip().to_canonical()));
                 if error.kind() == io::ErrorKind::InvalidData {
                     let expected = "TLS; a client's certificate has to be of this port's authority";
                     warn_of_client(&self.client, &error.to_string(), expected);

@@ -47,6 +47,7 @@ impl Engines {
             }
 
             let checks = [
+                refused_key,
                 wrong_role,
                 other_bootstrap_port,
                 ignored_rank,
@@ -201,6 +202,22 @@ fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
         advice: format!(
             "upgrade to {kind} {upgrade} or later, or give each rank an address of its own"
         ),
+    })
+}
+
+fn refused_key(engine: &Engine) -> Option<Diagnosis> {
+    let name = &engine.endpoint.name;
+    let is_refused = engine.shared.settings.has_key() && engine.wants_key();
+    is_refused.then(|| Diagnosis {
+        level: Level::Error,
+        part: Part::Engines,
+        subject: "the engines' API key".to_owned(),
+        seen: format!("{name} answers /v1/models with 401, although KVAtlas is set up with a key"),
+        expected: "the key that the engine accepts".to_owned(),
+        advice:
+            "write that key into the file that gateway.engine_key or epp.scrape.key_file names. \
+                 KVAtlas reads the file again by itself"
+                .to_owned(),
     })
 }
 

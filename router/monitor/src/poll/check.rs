@@ -176,6 +176,10 @@ impl Engine {
         let answer = self.query(client, "/v1/models", CHECK_TIMEOUT).await.ok()?;
         match answer.status {
             StatusCode::OK => {
+                // Without an own key, this answer may be for a client's key.
+                if self.shared.settings.has_key() {
+                    self.process.lock().wants_key = false;
+                }
                 if let Some(models) = ModelList::read(&answer.body) {
                     self.listed(models);
                 }

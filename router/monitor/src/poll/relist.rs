@@ -77,7 +77,7 @@ impl Engines {
     /// Whether an engine wants a key for its list of models, and none is configured. With
     /// `has_no_list`, only engines count that no client's key has opened yet.
     pub fn lacks_key(&self, has_no_list: bool) -> bool {
-        if self.has_own_key() || !self.shared.key_was_wanted.load(Relaxed) {
+        if self.shared.settings.has_key() || !self.shared.key_was_wanted.load(Relaxed) {
             return false;
         }
         if has_no_list && self.same_models().is_some() {
@@ -106,7 +106,11 @@ impl Engines {
     }
 
     async fn list_all_models(&self, client_key: Option<HeaderValue>) {
-        let client_key = if self.has_own_key() { None } else { client_key };
+        let client_key = if self.shared.settings.has_key() {
+            None
+        } else {
+            client_key
+        };
         let list_models = async |engine: &Engine| match &client_key {
             Some(key) => {
                 let client = engine.client().with_key(EngineApiKey::Header(key.clone()));
@@ -128,9 +132,5 @@ impl Engines {
     fn listing_gap(&self) -> Duration {
         let engines = self.current().engines.len() as u32;
         GAP_MIN.max(GAP_PER_ENGINE * engines)
-    }
-
-    fn has_own_key(&self) -> bool {
-        !matches!(self.shared.settings.key, EngineApiKey::None)
     }
 }

@@ -203,7 +203,8 @@ fn no_write_access(failure: &str) -> Diagnosis {
     let seen = format!(
         "this scorer has found blocks that the index asks for, and cannot store them: {failure}"
     );
-    let advice = "let a scorer that gets prompts write to the store, as it does to record routes";
+    let advice = "if the store is down, bring it back. Otherwise let a scorer that gets prompts write to \
+                  the store, as it does to record routes";
     warning("no write access", seen, advice)
 }
 

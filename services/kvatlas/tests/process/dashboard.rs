@@ -417,6 +417,21 @@ fn dashboard_merges_findings_and_lists_their_cause_first() {
 }
 
 #[test]
+fn dashboard_warns_while_most_requests_are_invalid() {
+    let gateway = start(Role::Gateway, &["--endpoint", &engine()]);
+    gateway.ready();
+    let browser = Browser::open(&gateway.http());
+
+    for _ in 0..10 {
+        let url = format!("{}/completions", gateway.listen());
+        let (status, _) = curl(&url, &["--data", r#"{"model": "typo", "prompt": "hi"}"#]);
+        assert_eq!(status, 404);
+    }
+
+    browser.shows("#verdict", "of requests are rejected as invalid");
+}
+
+#[test]
 fn dashboard_folds_away_the_findings_after_the_first_error() {
     let standalone = start(Role::Standalone, &[]);
     let browser = Browser::open(&standalone.http());

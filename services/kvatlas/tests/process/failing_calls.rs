@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
+use loadtest_testbed::{Certificates, Role};
 use serde_json::{Value, json};
 
 use crate::programs::{curl, prepare, start};
@@ -43,6 +43,31 @@ fn calls_with_a_wrong_model_name_are_a_finding_that_names_caller_and_model() {
     assert!(
         seen.contains("from 127.0.0.") && seen.contains("org/misspelt"),
         "{seen}"
+    );
+}
+
+#[test]
+fn caller_without_the_certificate_authority_is_a_finding() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificates = Certificates::make(folder.path()).expect("certificates");
+    let mut server = prepare(Role::Standalone, &[]);
+    server.settings["access"] = certificates.section(Certificates::NODE);
+    let index = RunningKvatlas::start(server);
+
+    let findings = wait_for("finding", || {
+        assert_eq!(score(&index, "q", OPERATOR), 0);
+        let (_, findings) = curl(&(index.http() + "/v1/findings"), &["--insecure"]);
+        findings.contains("Score calls").then_some(findings)
+    });
+
+    let seen = [
+        "came from 127.0.0.",
+        "a rejected TLS handshake",
+        "certificate authority",
+    ];
+    assert!(
+        seen.iter().all(|text| findings.contains(text)),
+        "{findings}"
     );
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use loadtest_scripted_engine::TestEngine;
 use loadtest_testbed::blocking::{KillOnDrop, RunningKvatlas, free_address, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::Value;
@@ -163,6 +164,25 @@ fn dead_engines_behind_one_address_have_a_series_for_the_alerts() {
     let series = Vec::from_iter(metrics.lines().filter(|it| it.contains("engines_not_up{")));
     assert!(series.iter().all(|it| it.contains(&address)), "{series:?}");
     assert_eq!(BTreeSet::from_iter(&series).len(), series.len());
+}
+
+#[test]
+fn key_that_an_engine_begins_to_refuse_is_a_finding_until_it_is_accepted() {
+    let engine = TestEngine::on_thread("q", |asked| async move { asked.answer_json("{}").await });
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&key, "k3y").expect("written");
+    let setting = format!("gateway.engine_key={}", key.path().display());
+    let address = engine.address.to_string();
+    let gateway = start(Role::Gateway, &["--endpoint", &address, "--set", &setting]);
+    gateway.ready();
+
+    for (status, is_found) in [(401, true), (200, false)] {
+        engine.route("/v1/models", status, r#"{"data": [{"id": "q"}]}"#);
+        wait_for("the finding to follow the status", || {
+            let (_, findings) = gateway.get("/v1/findings");
+            (findings.contains("the engines' API key\"") == is_found).then_some(())
+        });
+    }
 }
 
 #[test]

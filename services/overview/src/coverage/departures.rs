@@ -37,6 +37,11 @@ impl Departures {
         }
     }
 
+    /// Whether there is a pool, and no pool has an engine in service.
+    pub(crate) fn have_all_left(&self) -> bool {
+        !self.clusters_with_pool.is_empty() && self.in_service.is_empty()
+    }
+
     /// Whether the cluster of `cluster/address#rank` has a pool, in which that engine is not in service.
     pub(crate) fn contains(&self, publisher: &str) -> bool {
         let cluster = cluster_of(publisher);

@@ -1,3 +1,4 @@
+use proto_api::v1::{StoreStanding, StoreStats};
 use serde_json::{Value, json};
 
 use super::*;
@@ -107,6 +108,21 @@ fn engine_without_a_model_is_missing_from_an_empty_index_behind_a_picker() {
     }
     assert!(seen_with(json!({"event_socket": "own"})).contains("no model"));
     assert_eq!(seen_with(json!({"event_socket": "unreported"})), "");
+}
+
+#[test]
+fn no_engine_is_missing_from_an_index_that_is_not_loaded() {
+    for (state, missing) in [(ReplicaState::Starting, 0), (ReplicaState::Live, 1)] {
+        let stats = StatsResponse {
+            state: state.into(),
+            ..StatsResponse::default()
+        };
+        let mut coverage = EngineCoverage::of(&[], &without_events(), None);
+
+        coverage.excuse_unloaded_stores(&stats);
+
+        assert_eq!(coverage.missing().count(), missing);
+    }
 }
 
 #[test]
@@ -278,7 +294,18 @@ fn dead_engine_is_named_with_its_cluster_unless_its_store_is_not_loaded() {
     let reports = ["east", "west"].map(|cluster| ingestor(&down(), &json!({"cluster": cluster})));
 
     let mut coverage = EngineCoverage::of(&[], &reports, None);
-    coverage.excuse_stores(&["east"].into());
+    let east = StoreStanding {
+        cluster: "east".to_owned(),
+        state: ReplicaState::Starting.into(),
+        ..StoreStanding::default()
+    };
+    coverage.excuse_unloaded_stores(&StatsResponse {
+        stores: vec![StoreStats {
+            standing: Some(east),
+            ..StoreStats::default()
+        }],
+        ..StatsResponse::default()
+    });
 
     let subjects: Vec<_> = coverage.findings().map(|found| found.subject).collect();
     assert_eq!(subjects, [format!("endpoint west/{OTHER}")]);

@@ -16,6 +16,12 @@ const SHOWN = 3;
 /** A smaller share of failed requests is no trouble of the fleet. */
 export const FAILING = 0.01;
 
+/** A smaller share of invalid requests is their clients' own business. The chart's alert has the same threshold. */
+const INVALID = 0.25;
+
+/** Fewer invalid requests are a mistyped command. */
+const INVALID_MIN = 5;
+
 /** Requests that have waited for this many seconds are part of the verdict, as they are of doctor's findings. */
 export const LONG_WAIT_S = 5;
 
@@ -129,6 +135,7 @@ export function showTrouble(overview) {
   const missing = overview.missing_engines ?? 0;
   // In an engine's view the figures are that engine's, and say nothing about the fleet.
   const failing = place().view === 'engine' ? 0 : Math.min(1, now.failed / Math.max(1, now.requests));
+  const invalid = place().view === 'engine' || now.rejected < INVALID_MIN ? 0 : Math.min(1, now.rejected / Math.max(1, now.requests));
   const isServed = (/** @type {string} */ model) => enginesOf(overview, model).up > 0;
   const unserved = [...new Set(overview.engines.flatMap((it) => (/^(up|indexed|draining)$/.test(it.state) ? [] : it.models)))].filter((it) => !isServed(it));
   const engineCount = `${count(up)} of ${counted(all, 'engine')}`;
@@ -147,6 +154,7 @@ export function showTrouble(overview) {
     ...overloadChecks(overview),
     scoreCheck(overview),
     [failing >= FAILING, 'bad', `${percent(failing)} of requests fail`],
+    [invalid > INVALID, 'warn', `${percent(invalid)} of requests are rejected as invalid (4xx)`],
   ];
   const troubles = checks.filter(([holds]) => holds);
   const errors = findings.filter((finding) => finding.level === 'error');

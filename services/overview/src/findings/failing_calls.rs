@@ -1,10 +1,12 @@
 //! The finding about `Score` calls that keep failing, for any reason but overload.
 //!
-//! A scheduler that gets no answer routes by load, so nobody else may notice.
+//! A scheduler that gets no answer routes by load, so nobody else may notice. A caller with the wrong
+//! certificate authority gets no further than the TLS handshake, so that counts as a failed call too.
 
 use std::collections::VecDeque;
 
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::tls::RejectedHandshakes;
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::{LastFailure, QueryTotals};
 
@@ -20,6 +22,9 @@ const FAILING_SAMPLES_MIN: usize = 4;
 /// The finding ends when nobody has called for this long.
 const IDLE_S_MAX: u64 = 60;
 
+/// The status that NGINX logs for a rejected TLS handshake.
+const REJECTED_HANDSHAKE: u16 = 495;
+
 /// Keeps this scorer's finding current.
 #[derive(Default)]
 pub(crate) struct FailingCallsCheck {
@@ -27,14 +32,37 @@ pub(crate) struct FailingCallsCheck {
     /// What the totals have gained in each sample, oldest first.
     samples: VecDeque<QueryTotals>,
     idle_s: u64,
+    previous_handshakes: u64,
+    /// Whether rejected handshakes were most of the faults in the last sample that had any.
+    is_about_handshakes: bool,
     found: Diagnoses,
 }
 
 impl FailingCallsCheck {
     /// Is called every [`SAMPLE_S`] seconds.
-    pub(crate) fn note(&mut self, totals: QueryTotals, last: Option<LastFailure>) {
+    pub(crate) fn note(
+        &mut self,
+        mut totals: QueryTotals,
+        last: Option<LastFailure>,
+        handshakes: RejectedHandshakes,
+    ) {
+        totals.calls += handshakes.count;
+        totals.rejected_unexpectedly += handshakes.count;
+
+        let new_faults = totals.since(&self.previous).faults();
+        if new_faults > 0 {
+            let new_handshakes = handshakes.count - self.previous_handshakes;
+            self.is_about_handshakes = 2 * new_handshakes > new_faults;
+        }
+        self.previous_handshakes = handshakes.count;
         self.add_sample(totals);
-        let finding = last.and_then(|last| self.diagnose(&last));
+
+        let typical = if self.is_about_handshakes {
+            Some(as_failure(handshakes))
+        } else {
+            last
+        };
+        let finding = typical.and_then(|failure| self.diagnose(&failure));
         self.found.set(Vec::from_iter(finding));
     }
 
@@ -44,12 +72,13 @@ impl FailingCallsCheck {
 
         if gained.calls == 0 {
             self.idle_s += SAMPLE_S;
-            if self.idle_s > IDLE_S_MAX {
-                self.samples.clear();
-            }
             return;
         }
 
+        // A job that calls in bursts adds up its samples, unless it has been mended in between.
+        if self.idle_s > IDLE_S_MAX && gained.faults() == 0 {
+            self.samples.clear();
+        }
         self.idle_s = 0;
         if self.samples.len() == SAMPLES {
             self.samples.pop_front();
@@ -63,7 +92,9 @@ impl FailingCallsCheck {
         let faults: u64 = self.samples.iter().map(QueryTotals::faults).sum();
 
         let share = faults as f64 / calls.max(1) as f64;
-        if failing_samples.count() < FAILING_SAMPLES_MIN || share <= FAILING_SHARE_MAX {
+        let is_lasting =
+            failing_samples.count() >= FAILING_SAMPLES_MIN && self.idle_s <= IDLE_S_MAX;
+        if !is_lasting || share <= FAILING_SHARE_MAX {
             return None;
         }
 
@@ -80,7 +111,7 @@ impl FailingCallsCheck {
             part: Part::Calls,
             subject: "Score calls".to_owned(),
             seen: format!(
-                "{:.0} % of the calls fail. The last came from {caller}, and ended with {}",
+                "{:.0} % of the calls fail. A recent one came from {caller}, and ended with {}",
                 100.0 * share,
                 last.reason
             ),
@@ -90,8 +121,20 @@ impl FailingCallsCheck {
     }
 }
 
+fn as_failure(handshakes: RejectedHandshakes) -> LastFailure {
+    LastFailure {
+        status: REJECTED_HANDSHAKE,
+        reason: format!("a rejected TLS handshake: {}", handshakes.last_error),
+        caller: handshakes.last_client,
+    }
+}
+
 fn advice_for(status: u16) -> &'static str {
     match status {
+        REJECTED_HANDSHAKE => {
+            "if that caller is yours, let it use TLS with the present certificate authority of this \
+             process. A certificate of its own must be from that authority too"
+        }
         401 | 403 => {
             "if that caller is yours, give it a valid token, or list it in access.clients with the \
              `ask` permission. The scorers' logs name each refused caller"
@@ -179,6 +222,22 @@ mod tests {
         let mut check = FailingCallsCheck::default();
 
         assert_eq!(sample(&mut check, 0, &[(400, SCHEDULER); 1_000]), None);
+    }
+
+    #[test]
+    fn repeated_bursts_of_failing_calls_are_a_finding_until_one_succeeds() {
+        let mut check = FailingCallsCheck::default();
+        let mut burst = |answers, failures: &[_]| {
+            for _ in 0..=IDLE_S_MAX / SAMPLE_S {
+                sample(&mut check, 0, &[]);
+            }
+            sample(&mut check, answers, failures).is_some()
+        };
+
+        let found = [(); FAILING_SAMPLES_MIN].map(|()| burst(0, &[(404, SCHEDULER); 50]));
+
+        assert_eq!(found, [false, false, false, true]);
+        assert!(!burst(50, &[]));
     }
 
     #[test]

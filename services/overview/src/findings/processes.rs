@@ -158,12 +158,13 @@ pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<D
     }
 
     Some(Diagnosis {
-        level: Level::Warning,
+        level: Level::Error,
         part: Part::Processes,
         subject: "scorers".to_owned(),
         seen,
-        expected: "a stream to each scorer, so that the dashboard and doctor know this process"
-            .to_owned(),
+        expected:
+            "a scorer that runs. Without one, Score fails, and doctor knows only this process"
+                .to_owned(),
         advice:
             "start a scorer, or correct epp.scorers; with access.clients this process needs the \
              `write` permission"

@@ -71,15 +71,15 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
         return Some(behind(subject, state, age_ms));
     }
 
-    let mut advice =
+    let more = if state == ReplicaState::Starting {
+        "If the store is an entry of scorer.stores, set its tls or redis there, not in the section store"
+    } else {
+        "Until then the scorer uses the index that it has"
+    };
+    let advice = format!(
         "if the store is down, bring the store back (on Raft, kvatlas store status --at NODE shows its \
-         nodes). Otherwise check the scorer's network path and credentials. Until then the scorer uses \
-         the index that it has"
-            .to_owned();
-    if state == ReplicaState::Starting {
-        advice += ". If the store is an entry of scorer.stores, set its tls or redis there, not in the \
-                   section store";
-    }
+         nodes). Otherwise check the scorer's network path and credentials. {more}"
+    );
 
     Some(Diagnosis {
         level: Level::Error,
