@@ -6,9 +6,8 @@
 //!   └── 404, 410, error event ┘  an error: Lost, a pause, then watch again
 //! ```
 //!
-//! The watcher of `kube-runtime` does the same, but it does not report when a lost connection is
-//! restored, and it has no timeout for a silent API server. Both are needed to know whether the
-//! endpoints are up to date.
+//! The watcher of `kube-runtime` 5.3 does the same, but it does not report when a lost connection is
+//! restored. That is needed to know whether the endpoints are up to date.
 
 use std::collections::BTreeSet;
 use std::future::Future;
