@@ -41,7 +41,7 @@ pub use self::jwt::service_account_of;
 pub use self::layer::AccessControlService;
 pub use self::operators::{OperatorOnlyCalls, check_operator};
 use self::refusals::Refusal;
-pub(crate) use self::refusals::register;
+pub use self::refusals::register;
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
 pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};

@@ -68,7 +68,7 @@ static COUNT: LazyLock<SignedGauge> = LazyLock::new(SignedGauge::default);
 /// The findings that are not in [`FINDINGS`], as of the last [`count_in_all`].
 static UNREGISTERED: AtomicUsize = AtomicUsize::new(0);
 
-pub(crate) fn register(registry: &mut Registry) {
+pub fn register(registry: &mut Registry) {
     registry.declare_as(
         "kvatlas_process_findings",
         "Findings of kvatlas doctor: of the whole cluster if this process has a scorer, otherwise \

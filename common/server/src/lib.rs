@@ -26,5 +26,6 @@ pub mod no_proxy;
 pub mod port;
 pub mod process_client;
 pub mod reload;
+pub mod socket;
 pub mod telemetry;
 pub mod tls;

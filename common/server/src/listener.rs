@@ -11,7 +11,6 @@ mod connection;
 mod permits;
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,10 +26,6 @@ use connection::ConnectionDeadlines;
 pub use connection::{Connection, ConnectionPeerIdentity};
 pub(crate) use permits::ConnectionPermit;
 use permits::ConnectionPermits;
-
-/// The connections that may wait to be accepted. A further client repeats its SYN after a second.
-/// The system lowers the number to its own limit, which is `net.core.somaxconn` on Linux.
-const SYSTEM_QUEUE_LENGTH: i32 = 65_535;
 
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -56,28 +51,6 @@ impl Default for ListenerSettings {
             connections_max: 1024,
             opening_timeout: Duration::from_secs(10),
         }
-    }
-}
-
-/// Opens a listening socket. Without a host it listens on every interface, with IPv6 too if the
-/// machine has it.
-pub async fn bind(host: Option<&str>, port: u16) -> io::Result<TcpListener> {
-    let listener = match host {
-        Some(host) => TcpListener::bind((host, port)).await?,
-        None => bind_every_interface(port).await?,
-    };
-
-    // Tokio asks for a backlog of 128. Listening again changes only that number.
-    SockRef::from(&listener).listen(SYSTEM_QUEUE_LENGTH)?;
-    Ok(listener)
-}
-
-async fn bind_every_interface(port: u16) -> io::Result<TcpListener> {
-    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
-        }
-        bound => bound,
     }
 }
 

@@ -34,8 +34,8 @@ pub use types::{
 /// The content type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// A name from a client or a file as the value of a label. The encoder escapes nothing, and one broken
-/// line would make Prometheus drop the whole scrape.
+/// A name from a client or a file as the value of a label, without the characters that a query would
+/// have to escape.
 #[must_use]
 pub fn label_value(name: &str) -> String {
     name.replace(['"', '\\', '\n'], "_")
@@ -48,7 +48,7 @@ pub struct Metrics {
 }
 
 impl Default for Metrics {
-    /// Starts with the metrics that every process has.
+    /// Starts with the process metrics.
     fn default() -> Self {
         let mut registry = Registry::default();
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
@@ -59,10 +59,6 @@ impl Default for Metrics {
             Arc::new(version),
         );
         process::register(&mut registry);
-        crate::access::register(&mut registry);
-        crate::tls::register(&mut registry);
-        crate::diagnosis::register(&mut registry);
-        crate::telemetry::register(&mut registry);
 
         Self {
             registries: Arc::new(RwLock::new(vec![registry.into()])),

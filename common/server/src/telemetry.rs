@@ -120,7 +120,7 @@ pub fn init(settings: &TelemetrySettings, role: &str) -> Result<Telemetry, Telem
     Ok(Telemetry { traces })
 }
 
-pub(crate) fn register(registry: &mut crate::metrics::Registry) {
+pub fn register(registry: &mut crate::metrics::Registry) {
     LOG.register(registry);
 }
 

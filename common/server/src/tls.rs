@@ -45,7 +45,7 @@ pub fn rejected_handshakes() -> RejectedHandshakes {
     REJECTED_HANDSHAKES.lock().clone()
 }
 
-pub(crate) fn register(registry: &mut Registry) {
+pub fn register(registry: &mut Registry) {
     checks::register(registry);
     registry.declare_as(
         "kvatlas_tls_handshake_failures",

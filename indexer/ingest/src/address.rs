@@ -79,7 +79,7 @@ impl TcpAddress {
 
     pub(crate) async fn bind(&self) -> io::Result<TcpListener> {
         let host = Some(self.host()).filter(|host| *host != "*");
-        common_server::listener::bind(host, self.port).await
+        common_server::socket::bind(host, self.port).await
     }
 }
 

@@ -29,7 +29,7 @@ static COUNTS: LazyLock<Counters<1>> = LazyLock::new(Counters::default);
 
 static LOGGED: LazyLock<Mutex<LoggedCallers>> = LazyLock::new(Mutex::default);
 
-pub(crate) fn register(registry: &mut Registry) {
+pub fn register(registry: &mut Registry) {
     registry.declare_as(
         "kvatlas_access_denied",
         "Calls and streams that access control has refused, by result",

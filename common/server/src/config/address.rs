@@ -62,7 +62,7 @@ impl ListenAddress {
 
     pub async fn bind(&self) -> Result<TcpListener, BindError> {
         let host = Some(self.host()).filter(|host| !host.is_empty());
-        let bound = crate::listener::bind(host, self.port).await;
+        let bound = crate::socket::bind(host, self.port).await;
         bound.map_err(|source| BindError {
             address: self.clone(),
             source,

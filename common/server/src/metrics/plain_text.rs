@@ -1,5 +1,8 @@
 //! The classic Prometheus text format, for clients that do not ask for OpenMetrics: `promtool`,
 //! `curl` and some agents.
+//!
+//! `prometheus_text` of `prometheus-client` writes this format too, but with `le="1"` for `le="1.0"`.
+//! A scraper that stores labels as written would see other series than the released ones.
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 

@@ -158,14 +158,8 @@ fn raise_file_limit() {
 /// A burst of connections leaves a few live objects in most huge pages of the heap. The allocator
 /// returns the rest, and Linux would fill those pages up again, up to the peak.
 #[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "a system call without pointers")]
 fn refuse_huge_pages() {
-    let on: libc::c_ulong = 1;
-    let unused: libc::c_ulong = 0;
-
-    // SAFETY: the call sets a flag of the process, and touches no memory.
-    if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) } != 0 {
-        let error = std::io::Error::last_os_error();
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::info!(%error, "huge pages stay on, so freed memory may become resident again");
     }
 }
@@ -223,7 +217,13 @@ impl Process {
         let draining = CancellationToken::new();
         let readiness = Readiness::until(&draining);
         let metrics = Metrics::default();
-        metrics.register(|registry| readiness.register(registry));
+        metrics.register(|registry| {
+            common_server::access::register(registry);
+            common_server::tls::register(registry);
+            common_server::diagnosis::register(registry);
+            common_server::telemetry::register(registry);
+            readiness.register(registry);
+        });
 
         Self {
             metrics,

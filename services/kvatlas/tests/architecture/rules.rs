@@ -43,6 +43,37 @@ pub(crate) struct ModuleOrder {
 }
 
 pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
+    ModuleOrder {
+        folder: "common/server/src",
+        modules: &[
+            "backoff",
+            "cgroup",
+            "memory",
+            "escape",
+            "audit",
+            "dns",
+            "no_proxy",
+            "long_waits",
+            "reload",
+            "http2",
+            "socket",
+            "config",
+            "metrics",
+            "diagnosis",
+            "telemetry",
+            "drain",
+            "tls",
+            "channel",
+            "listener",
+            "http",
+            "failed_calls",
+            "guard",
+            "access",
+            "admin",
+            "port",
+            "process_client",
+        ],
+    },
     // The indexer.
     ModuleOrder {
         folder: "indexer/state/src",
