@@ -1,4 +1,4 @@
-//! Support for running beside ingestors of release 4c3813dc, and for settings written for them.
+//! Support for running beside ingestors of 0.1.0 (Raft 4), and for settings written for them.
 
 use axum::routing::get;
 use axum::{Json, Router};

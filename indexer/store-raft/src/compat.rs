@@ -1,4 +1,4 @@
-//! What a Raft cluster needs only while a member runs the first release, b1fa6af.
+//! What a Raft cluster needs only while a member runs the first release.
 //!
 //! That release cannot read the key spaces of hybrid and draft models. While it is a member, the
 //! leader keeps their events out of the log.

@@ -22,7 +22,7 @@ pub(crate) async fn announce_loading(
     link.command_or_refusal(&set).await
 }
 
-/// The timing of the test for processes of b1fa6af and 3e1403b, which precedes the first
+/// The timing of the test for releases with Redis format 2, which precedes the first
 /// configuration. Those releases register no offer and cannot read a configuration.
 ///
 /// `configure.lua` appends a suffix to the server's identity in `meta`. This release ignores the

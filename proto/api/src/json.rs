@@ -40,7 +40,7 @@ names!(state, ReplicaState, Unspecified => "unknown", Starting => "starting", Li
     Stale => "stale");
 names!(peer_state, PeerState, Unspecified => "unknown", Starting => "starting", Live => "live",
     Lost => "lost", Unheard => "unheard");
-// A scorer of release b1fa6af does not send the field, and looks up whole prompts.
+// A scorer of the first release does not send the field, and looks up whole prompts.
 names!(extent, PromptExtent, Unspecified => "whole", Whole => "whole", UntilMedia => "until_media",
     FirstPrompt => "first_prompt");
 

@@ -6,7 +6,7 @@ use crate::{
 };
 
 impl KeySpace {
-    /// Whether release b1fa6af cannot read this space. That release knows neither lookahead nor
+    /// Whether the first release cannot read this space. That release knows neither lookahead nor
     /// KV-cache groups.
     #[must_use]
     pub fn is_unreadable_by_first_release(&self) -> bool {
@@ -15,7 +15,7 @@ impl KeySpace {
 }
 
 impl Batch {
-    /// Rewrites events for a store before [`Rules::FOURTH`], such as that of release 110cea05. Groups
+    /// Rewrites events for a store before [`Rules::FOURTH`], such as that of 0.1.0 (Raft 5). Groups
     /// that those rules cannot follow get unknown needs.
     pub fn omit_inner_markers(&mut self) {
         for command in &mut self.commands {

@@ -1,6 +1,6 @@
 //! The answer of `GET /v1/pool`, and that of `GET /v1/pools`, which adds up all pickers.
 //!
-//! Commands also read the answers of older processes, so fields that release 3e1403b lacks have
+//! Commands also read the answers of older processes, so fields that 0.1.0 (Raft 3) lacks have
 //! defaults.
 
 use std::collections::HashSet;

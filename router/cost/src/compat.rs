@@ -1,4 +1,4 @@
-//! The settings of release b1fa6af, which picked by weighted scores. Its configuration files must
+//! The settings of the first release, which picked by weighted scores. Its configuration files must
 //! still load, so seven settings of `epp.policy` are accepted and printed. Only `prefix_weight: 0`
 //! has an effect.
 //!

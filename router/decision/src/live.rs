@@ -121,7 +121,7 @@ pub(crate) fn start(
     };
     scorers.spawn(task.run(Arc::clone(parts.notifier)));
 
-    // For scorers of release 4c3813dc.
+    // For scorers of 0.1.0 (Raft 4).
     let samples = SampleExchange::new(keys(), member.id());
     let pause = samples::pause_between_batches(settings);
     scorers.share_readings(samples, pause, engines, settings);

@@ -2,23 +2,23 @@
 
 use router_admin::EndpointListing;
 
-/// Whether this status of `GET /v1/process` means that the process has no such route. Release
-/// b1fa6af has none.
+/// Whether this status of `GET /v1/process` means that the process has no such route. The first
+/// release has none.
 pub(crate) fn lacks_process_report(status: u16) -> bool {
     status == 404
 }
 
-/// What is said of a picker up to release 4c3813dc, which cannot share a drain.
+/// What is said of a picker up to 0.1.0 (Raft 4), which cannot share a drain.
 pub(crate) const DRAINS_ONLY_ITSELF: &str =
     "only this picker obeys the drain, because it is of an older release";
 
 /// Whether this status of `POST /v1/pool/drain` means that the field `this_picker` is not known. Up to
-/// release 4c3813dc, every drain is one picker's.
+/// 0.1.0 (Raft 4), every drain is one picker's.
 pub(crate) fn lacks_this_picker(status: u16) -> bool {
     status == 422
 }
 
-/// The state of an endpoint in the pool of release 3e1403b, which has no engine monitor and so
+/// The state of an endpoint in the pool of 0.1.0 (Raft 3), which has no engine monitor and so
 /// lists no state. `None` for later releases.
 pub(crate) fn endpoint_state(endpoint: &EndpointListing) -> Option<&'static str> {
     if !endpoint.state.is_empty() {

@@ -31,7 +31,7 @@ const MISSING_AFTER_SILENCE: Duration = Duration::from_secs(300);
 /// How long a picker is listed after its stream has ended.
 const LISTED_FOR: Duration = Duration::from_secs(600);
 
-/// Longer than the interval between the calls of a picker of release 4c3813dc.
+/// Longer than the interval between the calls of a picker of 0.1.0 (Raft 4).
 const OLDER_PICKER_TTL: Duration = Duration::from_secs(3);
 
 /// The limits of a report.

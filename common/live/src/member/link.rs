@@ -358,7 +358,7 @@ fn ended() -> Status {
     Status::unavailable("the scorer has ended the stream")
 }
 
-/// Scorers up to release 4c3813dc lack the live view.
+/// Scorers up to 0.1.0 (Raft 4) lack the live view.
 mod compat {
     use tonic::{Code, Status};
 

@@ -1,4 +1,4 @@
-//! The log filters of the releases up to 39d9c9b8, which may name crates whose code has moved.
+//! The log filters of the releases up to 0.1.0 (Raft 6), which may name crates whose code has moved.
 
 /// A target of those releases, and the target that its log lines have.
 const MOVED_TARGETS: [(&str, &str); 11] = [

@@ -1,4 +1,4 @@
-//! Support for upgrades from the first release, b1fa6af.
+//! Support for upgrades from the first release.
 //!
 //! That release's stores and scorers cannot read the key spaces of hybrid and draft models. While
 //! `ingest.older_readers` is set, messages with such key spaces are stored as unreadable.

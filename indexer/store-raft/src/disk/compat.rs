@@ -1,4 +1,4 @@
-//! Snapshots of formats up to 4, which lie in the database. Release 4c3813dc and earlier ones know
+//! Snapshots of formats up to 4, which lie in the database. The releases with those formats know
 //! no others, so a node writes these until the store uses `Rules::THIRD`.
 //!
 //! ```text

@@ -40,8 +40,8 @@ pub(crate) enum PreVoteAnswer {
     /// The candidate's log is shorter than the voter's, or the voter waits for its disk, and so may
     /// lack a leader's message. Other voters can still make a majority.
     LogBehind,
-    /// The candidate is not a voter in the responder's membership. Only b1fa6af and 3e1403b send
-    /// this.
+    /// The candidate is not a voter in the responder's membership. Only releases with Raft format 3
+    /// send this.
     NoVoter,
 }
 

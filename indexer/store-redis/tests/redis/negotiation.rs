@@ -157,7 +157,7 @@ async fn writer_begins_and_configures_a_new_history_after_redis_has_lost_its_dat
     until(&server, "configuration", |it| it == Some("5 10")).await;
 }
 
-/// Registers as a process of release 4c3813dc does.
+/// Registers as a process of 0.1.0 (Redis 3) does.
 async fn register_with_second_rules(server: &Server) {
     register(server, 2, 0).await;
 }

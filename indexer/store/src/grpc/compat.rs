@@ -1,4 +1,4 @@
-//! Holds a lease on behalf of ingestors of release 4c3813dc and before, which know no leases. A
+//! Holds a lease on behalf of ingestors of 0.1.0 (Raft 4) and before, which know no leases. A
 //! lease tells scorers that an engine's KV events are still being received.
 //!
 //! A publisher that a newer ingestor has named once needs a lease from then on. Without this one it

@@ -184,7 +184,7 @@ impl PoolAdmin {
     }
 }
 
-/// A store that keeps the format of release 4c3813dc has no drains. Operators then drain at each picker.
+/// A store that keeps the format of 0.1.0 (Raft 4) has no drains. Operators then drain at each picker.
 mod compat {
     /// The store's refusal reaches a picker only as text.
     pub(super) fn is_older_format(reason: &str) -> bool {

@@ -35,7 +35,7 @@ pub(super) struct OtherPickerQueues {
 #[derive(Default)]
 struct OtherPickerQueue {
     waiting: Vec<CompetingRequest>,
-    /// Pickers of release 39d9c9b8 send none.
+    /// Pickers of 0.1.0 (Raft 6) send none.
     lengths: Vec<v1::FlowLength>,
     /// The engines of each request that is admitted and not in flight yet.
     admitted: Vec<EnginesHash>,
@@ -79,7 +79,7 @@ pub(super) struct OtherQueuesInPass {
     timestamps: HashMap<FlowId, u64>,
     /// The requests that their pickers are expected to admit.
     granted: Vec<CompetingRequest>,
-    /// Requests wait at a picker of release 110cea05, which knows no tokens. All pickers must have one order.
+    /// Requests wait at a picker of 0.1.0 (Raft 5), which knows no tokens. All pickers must have one order.
     is_by_timestamps_only: bool,
 }
 

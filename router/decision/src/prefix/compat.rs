@@ -1,4 +1,4 @@
-//! What older scorers need. Those of the releases b1fa6af and 3e1403b do not search a large pool for the best
+//! What older scorers need. Those up to 0.1.0 (Raft 3) do not search a large pool for the best
 //! holders.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};

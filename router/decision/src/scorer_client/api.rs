@@ -79,7 +79,7 @@ pub trait ScorerApi: Send + Sync + 'static {
         Err(Failure::new(FailureKind::Unavailable, "it has no sample"))
     }
 
-    /// For scorers of release 4c3813dc.
+    /// For scorers of 0.1.0 (Raft 4).
     async fn share_readings(
         &self,
         _request: v1::ShareReadingsRequest,

@@ -1,4 +1,4 @@
-//! `ShareReadings`, for scorers of release 4c3813dc. While no scorer offers the live view, pickers exchange
+//! `ShareReadings`, for scorers of 0.1.0 (Raft 4). While no scorer offers the live view, pickers exchange
 //! engines' metrics samples by this call.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const ALONE_AFTER: Duration = PAUSE_ALONE.saturating_mul(3);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a scorer is passed over after failures. Scorers up to release 3e1403b lack the call, and
+/// How long a scorer is passed over after failures. Scorers up to 0.1.0 (Raft 3) lack the call, and
 /// so always fail.
 const PASSED_OVER: Backoff = Backoff {
     min: Duration::from_millis(250),

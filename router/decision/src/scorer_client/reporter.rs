@@ -147,7 +147,7 @@ async fn send(shared: &ScorerClient) {
     for batch in decisions.chunks(BATCH_MAX) {
         let mut calls = Vec::new();
         for node in &reached {
-            // Scorers up to release 4c3813dc have no stream, and take a call.
+            // Scorers up to 0.1.0 (Raft 4) have no stream, and take a call.
             if !shared.member.report(&node.name, batch) {
                 let decisions = batch.to_vec();
                 let report = v1::ReportDecisionsRequest { decisions };

@@ -21,7 +21,7 @@ pub struct ClusterLoad {
     pub(crate) gateway: Option<u64>,
     /// Changes with the list of models, which is long and so is read only then.
     pub models_hash: u64,
-    /// The cluster's own limit. Release 4c3813dc leaves it out, and has no [`ExtraLoadSignals`].
+    /// The cluster's own limit. Release 0.1.0 (Raft 4) leaves it out, and has no [`ExtraLoadSignals`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) saturated_waiting: Option<u32>,
     pub all: MeanLoad,
@@ -35,7 +35,7 @@ pub struct ClusterLoad {
     pub(super) short_notes: BTreeMap<usize, ExtraLoadSignals>,
 }
 
-/// The first fields of a [`MeanLoad`], as a JSON array. Release 4c3813dc refuses any other length.
+/// The first fields of a [`MeanLoad`], as a JSON array. Release 0.1.0 (Raft 4) refuses any other length.
 type ShortLoad = (u32, f32, f32, f32, u32, u32);
 
 /// The mean load of the data-parallel ranks that take requests.
@@ -251,7 +251,7 @@ impl ClusterLoad {
 mod tests {
     use super::*;
 
-    /// The parts of release 4c3813dc's type that are strict.
+    /// The strict parts of the type in 0.1.0 (Raft 4).
     #[derive(Deserialize)]
     struct ReleasedLoad {
         #[serde(default)]

@@ -1,4 +1,4 @@
-//! For pickers of release 110cea05. They can name this cluster's engines as candidates of a request
+//! For pickers of 0.1.0 (Raft 5). They can name this cluster's engines as candidates of a request
 //! that is confined to other regions, so their prompts go to no engine by default.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! `ShareReadings`, for pickers of release 4c3813dc. It passes the engines' metrics samples from one
+//! `ShareReadings`, for pickers of 0.1.0 (Raft 4). It passes the engines' metrics samples from one
 //! picker on to the others of its group, without decoding them.
 
 use std::collections::VecDeque;

@@ -48,7 +48,7 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
     let body = serde_json::to_string(&request)?;
 
     let (status, text) = ask.http_within(timeout, "POST", &url, Some(body)).await?;
-    // A scorer of release 110cea05 takes the request for a drain that lacks its endpoint.
+    // A scorer of 0.1.0 (Raft 5) takes the request for a drain that lacks its endpoint.
     let is_older_scorer = status == 422 && text.contains("`endpoint`");
     if is_older_scorer || (status == 404 && !text.contains("engine")) {
         bail!("{url}: no pool there; ask a gateway, a picker, or a standalone with endpoints");

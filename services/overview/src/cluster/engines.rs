@@ -27,7 +27,7 @@ use super::adapters;
 /// The section of a process's status. It is a list of [`EngineGroup`].
 const SECTION: &str = "engines";
 
-/// Says that the process names no candidate outside a request's regions. Release 110cea05 lacks it.
+/// Says that the process names no candidate outside a request's regions. Release 0.1.0 (Raft 5) lacks it.
 const KEEPS_REGIONS: &str = "keeps_regions";
 
 /// How often a scorer looks for changes, and the shortest pause between two lists of a picker.

@@ -1,5 +1,5 @@
-//! Directories that nodes have written: format 6 by 39d9c9b8, format 5 by 110cea05, format 4 by
-//! 4c3813dc, and format 3 by that release with `store.keep_format`. Each has a snapshot with 10 blocks
+//! Directories that nodes of 0.1.0 have written: formats 4 to 6 by the release that introduced each,
+//! and format 3 by the release of format 4 with `store.keep_format`. Each has a snapshot with 10 blocks
 //! of one engine, and a log with 5 more. From format 6 on, that engine is being swept.
 
 use std::path::Path;

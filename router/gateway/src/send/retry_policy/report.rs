@@ -43,7 +43,7 @@ pub(crate) enum ReplyOrigin {
     },
     /// A proxy on the way to a peer.
     Proxy,
-    /// A peer's gateway. Releases up to 4c3813dc do not say how many engines the request has reached.
+    /// A peer's gateway. Releases up to 0.1.0 (Raft 4) do not say how many engines the request has reached.
     Peer {
         reached: Option<usize>,
     },
