@@ -1,0 +1,50 @@
+# One pull request a month for each ecosystem.
+# deploy/image/Dockerfile is missing, because Dependabot cannot update an image that an ARG names.
+version: 2
+updates:
+  - package-ecosystem: cargo
+    directories: [/, /indexer/ingest/fuzz, /scorer/prompt/fuzz, /loadtest/peers]
+    schedule:
+      interval: monthly
+    groups:
+      crates:
+        patterns: ["*"]
+    ignore:
+      # Cargo.toml says why each is pinned. The workflow `weekly` tests their newest releases.
+      - dependency-name: bitcannon
+      - dependency-name: minijinja
+      - dependency-name: minijinja-contrib
+      - dependency-name: prost
+      - dependency-name: prost-types
+      - dependency-name: sled
+      - dependency-name: tokenizers
+      # The benchmarks name the versions of these peers.
+      - dependency-name: dynamo-kv-router
+      - dependency-name: kv-index
+      - dependency-name: smg-radix-tree
+
+  - package-ecosystem: gomod
+    directory: /proto/go
+    schedule:
+      interval: monthly
+    # Security updates only: go.mod names the oldest versions that the module's users may have.
+    open-pull-requests-limit: 0
+
+  - package-ecosystem: pip
+    directories: [/deploy/release, /lint, /services/kvatlas/tests/peers]
+    schedule:
+      interval: monthly
+    groups:
+      python:
+        patterns: ["*"]
+    ignore:
+      # A test needs the way in which the pinned version matches paths.
+      - dependency-name: starlette
+
+  - package-ecosystem: github-actions
+    directory: /
+    schedule:
+      interval: monthly
+    groups:
+      actions:
+        patterns: ["*"]
