@@ -42,5 +42,9 @@ jobs:
       - run: ./test.sh --alone
       - name: Memory order of the index
         run: RUSTFLAGS='--cfg kvatlas_loom' cargo test --locked -p scorer-index --lib --target-dir target/loom loom_tests
+      - name: Links in doc comments
+        env:
+          RUSTDOCFLAGS: -D rustdoc::broken_intra_doc_links
+        run: cargo doc --locked --workspace --no-deps --document-private-items
       - name: Known vulnerabilities
         run: PATH="$PATH:$PWD/target/tools/bin" cargo deny check advisories
