@@ -19,7 +19,7 @@ const VERSION_CHARS_MAX: usize = 64;
 const TOPIC_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EngineReportedConfig {
+pub struct EngineIdentity {
     pub kind: EngineKind,
     pub version: Option<String>,
     /// The data-parallel ranks that take the requests to this address. SGLang's metrics have those of
@@ -63,7 +63,7 @@ impl EngineClient {
     pub async fn identify(
         &self,
         kind: Option<EngineKind>,
-    ) -> Result<EngineReportedConfig, EngineCallError> {
+    ) -> Result<EngineIdentity, EngineCallError> {
         let candidates = match kind {
             Some(kind) => vec![kind],
             None => vec![EngineKind::Vllm, EngineKind::Sglang],
@@ -77,7 +77,7 @@ impl EngineClient {
                 continue;
             }
 
-            return Ok(EngineReportedConfig {
+            return Ok(EngineIdentity {
                 kind: candidate,
                 version: version.map(printable_version),
                 ranks: sglang_ranks(&server_info),
@@ -88,7 +88,7 @@ impl EngineClient {
             });
         }
 
-        Ok(EngineReportedConfig::default())
+        Ok(EngineIdentity::default())
     }
 
     /// SGLang's `server_info` has the role at its start. `/model_info` has the role after a switch.
@@ -203,7 +203,7 @@ impl EngineClient {
     }
 }
 
-/// See [`EngineReportedConfig::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
+/// See [`EngineIdentity::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
 /// describes the whole engine too.
 fn sglang_ranks(server_info: &Value) -> Range<u32> {
     let size = |field: &str| server_info[field].as_u64().unwrap_or(1);

@@ -30,7 +30,7 @@ pub use description::{Descriptions, EngineDescription};
 pub use event_names::names_in_events;
 pub use hybrid_cache::is_hybrid_cache_metric;
 pub use hyper::body::Bytes;
-pub use identity::{EngineReportedConfig, KvEventSockets, RANKS_MAX, TransferRole};
+pub use identity::{EngineIdentity, KvEventSockets, RANKS_MAX, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 #[cfg(feature = "in-memory")]
 pub use in_memory::connect_in_memory;

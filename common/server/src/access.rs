@@ -31,7 +31,7 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
 pub(crate) use self::boundary::is_local;
-pub use self::boundary::{RequestOriginCheck, is_from_other_site, is_loopback};
+pub use self::boundary::{OriginCheck, is_from_other_site, is_loopback};
 pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
@@ -155,7 +155,7 @@ impl Denied {
 #[derive(Clone, Default)]
 pub struct AllowedClients {
     list: Option<Arc<ClientAuthenticator>>,
-    boundary: Option<RequestOriginCheck>,
+    boundary: Option<OriginCheck>,
     operator_calls: Option<OperatorOnlyCalls>,
 }
 
@@ -192,7 +192,7 @@ impl AllowedClients {
 
     /// The same clients, with a boundary that is checked before their rights.
     #[must_use]
-    pub fn within(mut self, boundary: RequestOriginCheck) -> Self {
+    pub fn within(mut self, boundary: OriginCheck) -> Self {
         self.boundary = Some(boundary);
         self
     }

@@ -9,7 +9,7 @@ mod trace_context;
 pub use otlp::MAX_FLUSH_TIME;
 pub use settings::{LogFormat, OtlpSettings, TelemetrySettings};
 pub use trace_context::{
-    RequestTracingLayer, SPANS, TracedService, adopt_parent, inject_current, request_span,
+    SPANS, TraceContextLayer, TracedService, adopt_parent, inject_current, request_span,
 };
 
 use std::backtrace::Backtrace;

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::append::{BatchLimits, StoreHealth, append_until_known};
 use crate::lease::EngineOwnerLeases;
 use crate::metrics::IngestMetrics;
-use crate::order::PlannedStoreCommand;
+use crate::order::Work;
 use crate::publishers::{
     IdleCursorCheckResult, PendingCursorCheck, PublisherStatusSnapshot, PublisherWork, Publishers,
 };
@@ -48,7 +48,7 @@ const INBOUND_AT_ONCE: usize = 32;
 /// Most checks of idle engines at a time.
 const IDLE_CHECKS: usize = 256;
 
-/// What an [`IngestorHandle`](crate::IngestorHandle) asks.
+/// What an [`IngestorMonitor`](crate::IngestorMonitor) asks.
 pub(crate) enum DriverRequest {
     Publishers(oneshot::Sender<Vec<PublisherStatusSnapshot>>),
     SilentHosts(oneshot::Sender<Vec<IpAddr>>),
@@ -469,7 +469,7 @@ impl IngestDriver {
             tracing::error!(error = source, "one message exceeds what the store takes");
             self.metrics.messages.add("too_large", 1);
             for (_, work) in &mut works {
-                if let PlannedStoreCommand::Messages(messages) = work {
+                if let Work::Messages(messages) = work {
                     for message in messages {
                         message.make_unreadable();
                     }

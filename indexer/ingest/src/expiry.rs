@@ -16,7 +16,7 @@ use proto_model::{Batch, Command, Cursor, Incarnation, Publisher};
 use tokio::time::Instant;
 
 use crate::append::cursors;
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 
 /// Lists the publishers in the store that have had a connection.
 pub type StoredPublishers = Box<dyn Fn() -> Vec<Publisher> + Send + Sync>;
@@ -31,7 +31,7 @@ struct PublisherAbsence {
 }
 
 /// Tracks how long publishers have been without a connection.
-pub struct AbsentPublisherTracker {
+pub struct ExpiryTracker {
     /// Set if no other process writes to the store. All its publishers may then be removed, not
     /// only those that this ingestor has seen.
     stored: Option<StoredPublishers>,
@@ -39,7 +39,7 @@ pub struct AbsentPublisherTracker {
     absent: BTreeMap<Publisher, PublisherAbsence>,
 }
 
-impl AbsentPublisherTracker {
+impl ExpiryTracker {
     pub fn new(after: Duration, stored: Option<StoredPublishers>) -> Self {
         Self {
             stored,
@@ -49,7 +49,7 @@ impl AbsentPublisherTracker {
     }
 
     /// Removes the publishers that have been without a connection for long enough.
-    pub async fn remove_expired(&mut self, monitor: &IngestorHandle, store: &dyn IndexWriter) {
+    pub async fn remove_expired(&mut self, monitor: &IngestorMonitor, store: &dyn IndexWriter) {
         let absent = self.absent_now(monitor).await;
         let Ok(absent) = self.with_positions(absent, store).await else {
             return;
@@ -68,7 +68,7 @@ impl AbsentPublisherTracker {
         }
     }
 
-    async fn absent_now(&self, monitor: &IngestorHandle) -> BTreeSet<Publisher> {
+    async fn absent_now(&self, monitor: &IngestorMonitor) -> BTreeSet<Publisher> {
         let mut absent = BTreeSet::from_iter(monitor.absent().await);
         if let Some(stored) = &self.stored {
             absent.extend(stored());
@@ -205,7 +205,7 @@ mod tests {
         let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
         let engine = named("10.0.0.1:8000");
         let heard_here = publish(&store, &engine, 0).await;
-        let mut expiry = AbsentPublisherTracker::new(Duration::ZERO, None);
+        let mut expiry = ExpiryTracker::new(Duration::ZERO, None);
         let absent = BTreeMap::from([(engine.clone(), heard_here)]);
         assert_eq!(expiry.due(absent, Instant::now()).len(), 1);
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn expiry_is_due_only_after_uninterrupted_absence() {
-        let mut expiry = AbsentPublisherTracker::new(Duration::from_secs(10), None);
+        let mut expiry = ExpiryTracker::new(Duration::from_secs(10), None);
         let (a, b) = (named("a"), named("b"));
         let start = Instant::now();
         let mut due = |absent: &[&Publisher], seconds| {

@@ -14,7 +14,7 @@ use proto_model::{Batch, Command, Endpoint, Publisher, Rank};
 use serde::Deserialize;
 
 use crate::append::cursors;
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 use crate::report::IngestReport;
 
 /// The number of ranks to look up in the store if the request names none.
@@ -25,7 +25,7 @@ const LISTED_MAX: usize = 20;
 type HttpError = (StatusCode, String);
 
 /// `GET /v1/ingest`, and `DELETE /v1/endpoints?endpoint=CLUSTER/ADDRESS[&rank=N]`.
-pub fn http_routes(monitor: IngestorHandle, store: Arc<dyn IndexWriter>) -> Router {
+pub fn http_routes(monitor: IngestorMonitor, store: Arc<dyn IndexWriter>) -> Router {
     Router::new()
         .route("/v1/ingest", get(report))
         .route("/v1/endpoints", delete(remove))
@@ -34,7 +34,7 @@ pub fn http_routes(monitor: IngestorHandle, store: Arc<dyn IndexWriter>) -> Rout
 
 #[derive(Clone)]
 struct IngestHttpState {
-    monitor: IngestorHandle,
+    monitor: IngestorMonitor,
     store: Arc<dyn IndexWriter>,
 }
 

@@ -22,19 +22,19 @@ use crate::driver::{DriverReceivers, IngestDriver};
 use crate::findings::Findings;
 use crate::lease::EngineOwnerLeases;
 use crate::metrics::IngestMetrics;
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 use crate::pool::PoolFollower;
 use crate::publishers::{PublisherStatusSnapshot, Publishers};
 use crate::random;
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
-use crate::receive::{SharedReceiverResources, accept_engines};
+use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
 use crate::translate::models::hash_rules;
 use crate::translate::{
-    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, SharedTranslatorResources,
+    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, TranslateContext,
 };
 use crate::zmtp::{MessageLimits, SharedMemoryBudget};
 
@@ -66,7 +66,7 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct Ingestor {
     bound: Vec<SocketAddr>,
-    monitor: IngestorHandle,
+    monitor: IngestorMonitor,
     health: Arc<StoreHealth>,
     stop: CancellationToken,
     driver: JoinHandle<()>,
@@ -95,7 +95,7 @@ impl Ingestor {
             let (queue, inbound) = QueueSender::new(&config, &metrics);
             let payloads = payload_settings(&config);
             let keep_originals = Arc::clone(&payloads.keep_originals);
-            let receive = Arc::new(SharedReceiverResources {
+            let receive = Arc::new(ReceiveContext {
                 queue,
                 metrics: metrics.clone(),
                 findings: findings.clone(),
@@ -133,10 +133,10 @@ impl Ingestor {
                 monitor,
             }));
 
-            // The pool's follower connects to the engines that `IngestorHandle::follow` names.
+            // The pool's follower connects to the engines that `IngestorMonitor::follow` names.
             let (following, followed) = watch::channel(Arc::default());
             let (engines, pool) = watch::channel(Arc::default());
-            let monitor = IngestorHandle {
+            let monitor = IngestorMonitor {
                 findings,
                 requests,
                 engines,
@@ -175,7 +175,7 @@ impl Ingestor {
     }
 
     #[must_use]
-    pub fn monitor(&self) -> IngestorHandle {
+    pub fn monitor(&self) -> IngestorMonitor {
         self.monitor.clone()
     }
 
@@ -184,7 +184,7 @@ impl Ingestor {
         self.monitor.findings()
     }
 
-    /// As [`IngestorHandle::publishers`].
+    /// As [`IngestorMonitor::publishers`].
     pub async fn publishers(&self) -> Vec<PublisherStatusSnapshot> {
         self.monitor.publishers().await
     }
@@ -238,18 +238,17 @@ fn translate_context(
     config: &IngestSettings,
     findings: &Findings,
     metrics: &IngestMetrics,
-) -> SharedTranslatorResources {
+) -> TranslateContext {
     let probe = HashSettingsProbe::new(hash_rules(&config.models));
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
-    let mut context =
-        SharedTranslatorResources::new(findings.clone(), metrics.clone(), probe, offloaded);
+    let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
     context.older_readers = config.older_readers;
     context
 }
 
 async fn listen(
     config: &IngestSettings,
-    context: &Arc<SharedReceiverResources>,
+    context: &Arc<ReceiveContext>,
     tasks: &TaskTracker,
 ) -> Result<Vec<SocketAddr>, StartError> {
     let mut bound = Vec::new();
@@ -278,7 +277,7 @@ async fn listen(
 
 fn dial(
     config: &IngestSettings,
-    context: &Arc<SharedReceiverResources>,
+    context: &Arc<ReceiveContext>,
     tasks: &TaskTracker,
 ) -> Result<(), StartError> {
     for connect in &config.connect {

@@ -56,11 +56,11 @@ use simulation::{network, random};
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use compat::claims_route;
-pub use expiry::{AbsentPublisherTracker, StoredPublishers};
+pub use expiry::{ExpiryTracker, StoredPublishers};
 pub use findings::{Finding, FindingKind, FindingText, Findings};
 pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
-pub use monitor::IngestorHandle;
+pub use monitor::IngestorMonitor;
 pub use pool_engine::{
     EngineCondition, EngineOutage, EventSocketAvailability, FollowedPool, PoolEngine, RankSockets,
 };

@@ -17,7 +17,7 @@ use crate::translate::models::hash_rules;
 
 /// A cloneable handle for querying a running ingestor.
 #[derive(Debug, Clone)]
-pub struct IngestorHandle {
+pub struct IngestorMonitor {
     pub(crate) findings: Findings,
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) engines: watch::Sender<Arc<[PoolEngine]>>,
@@ -26,7 +26,7 @@ pub struct IngestorHandle {
     pub(crate) keep_originals: Arc<AtomicBool>,
 }
 
-impl IngestorHandle {
+impl IngestorMonitor {
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.findings

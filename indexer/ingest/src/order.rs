@@ -84,14 +84,14 @@ use proto_model::{Cursor, Incarnation, Outcome, Trust};
 use crate::translate::pending::PendingMessage;
 pub(crate) use downgrade::LeaseCrossCheckVerdict;
 use downgrade::PendingDowngrade;
-use hearing::PublisherFreshnessTracker;
+use hearing::Confirmation;
 use live_order::{LiveMessageVerdict, RecentLiveMessages};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
-use verification::PendingCursorRead;
+use verification::Verification;
 pub(crate) use verification::has_same_messages;
 use work::{AppendQueueItem, HeldMessages, ReadyQueue};
-pub(crate) use work::{PlannedStoreCommand, SequencerDiagnosticEvent};
+pub(crate) use work::{SequencerDiagnosticEvent, Work};
 
 /// The sequence that marks the end of a replay and numbers no message.
 const END_MARK: u64 = u64::MAX;
@@ -201,8 +201,8 @@ pub(crate) struct Sequencer {
     stale_detector: StaleSequenceDetector,
 
     // The lease protocol (modules `hearing`, `verification` and `downgrade`).
-    confirmation: PublisherFreshnessTracker,
-    verification: Option<PendingCursorRead>,
+    confirmation: Confirmation,
+    verification: Option<Verification>,
     downgrade: PendingDowngrade,
 
     // Output that the driver has yet to take.
@@ -237,7 +237,7 @@ impl Sequencer {
             was_exact_before_absence: false,
             stale_detector: StaleSequenceDetector::default(),
 
-            confirmation: PublisherFreshnessTracker::default(),
+            confirmation: Confirmation::default(),
             verification: None,
             downgrade: PendingDowngrade::default(),
 
@@ -353,10 +353,10 @@ impl Sequencer {
     }
 
     /// Handles the outcome of an appended command.
-    pub(crate) fn done(&mut self, work: PlannedStoreCommand, outcome: &Outcome) {
+    pub(crate) fn done(&mut self, work: Work, outcome: &Outcome) {
         self.is_command_in_flight = false;
         self.restart_cross_check();
-        if outcome.restarted && matches!(work, PlannedStoreCommand::Messages(_)) {
+        if outcome.restarted && matches!(work, Work::Messages(_)) {
             self.notes.push(SequencerDiagnosticEvent::Restarted);
         }
 
@@ -371,35 +371,29 @@ impl Sequencer {
         let has_moved = !has_same_messages(outcome.cursor, before);
         let was_moved_by_others = was_cursor_known && has_moved && !work.explains(outcome);
         let is_unexplained = match work {
-            PlannedStoreCommand::Gap { .. } => has_moved,
-            PlannedStoreCommand::Reset { .. } | PlannedStoreCommand::Restart { .. } => {
-                self.expected() > 0
-            }
-            PlannedStoreCommand::AskCursor | PlannedStoreCommand::Messages(_) => false,
+            Work::Gap { .. } => has_moved,
+            Work::Reset { .. } | Work::Restart { .. } => self.expected() > 0,
+            Work::AskCursor | Work::Messages(_) => false,
         };
         match work {
-            PlannedStoreCommand::AskCursor if self.rechecks_cursor() => self.finish_recheck(before),
-            PlannedStoreCommand::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
+            Work::AskCursor if self.rechecks_cursor() => self.finish_recheck(before),
+            Work::AskCursor if matches!(self.phase, SequencerPhase::Live) => {
                 self.compare_cursor(before);
             }
-            PlannedStoreCommand::AskCursor => {
+            Work::AskCursor => {
                 if let SequencerPhase::Asking { before } = self.phase
                     && self.ready.is_empty()
                 {
                     self.replay_or_pause(before);
                 }
             }
-            PlannedStoreCommand::Gap { next, .. } => {
+            Work::Gap { next, .. } => {
                 // An empty gap leaves the expected sequence missing, so its failed replay still
                 // counts.
                 self.failed_replay.take_if(|(expected, _)| *expected < next);
             }
-            PlannedStoreCommand::Reset { .. } | PlannedStoreCommand::Restart { .. } => {
-                self.after_reset()
-            }
-            PlannedStoreCommand::Messages(messages) => {
-                self.messages_done(messages, outcome, before)
-            }
+            Work::Reset { .. } | Work::Restart { .. } => self.after_reset(),
+            Work::Messages(messages) => self.messages_done(messages, outcome, before),
         }
 
         let has_dropped_restart = was_moved_by_others && self.drop_restart();

@@ -19,10 +19,10 @@ use self::plan::{Subscription, SubscriptionPlan, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
 use crate::findings::{FindingKind, FindingText};
 use crate::lease::EngineOwnerLeases;
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 use crate::pool_engine::{FollowedPool, PoolEngine};
 use crate::random::{self, HashState};
-use crate::receive::SharedReceiverResources;
+use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
 use crate::receive::queue::ConnectionEvent;
 use crate::receive::resolver::PublisherResolver;
@@ -32,11 +32,11 @@ use crate::settings::IngestSettings;
 const RANKS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct PoolFollower {
-    context: Arc<SharedReceiverResources>,
+    context: Arc<ReceiveContext>,
     settings: Arc<IngestSettings>,
     /// The ingestor's own sockets.
     bound: Vec<SocketAddr>,
-    monitor: IngestorHandle,
+    monitor: IngestorMonitor,
     engines: Arc<[PoolEngine]>,
     connections: HashMap<Subscription, SubscriptionTaskHandle, HashState>,
     /// The findings that are currently reported, by their subjects.
@@ -63,10 +63,10 @@ impl SubscriptionTaskHandle {
 
 impl PoolFollower {
     pub(crate) fn new(
-        context: Arc<SharedReceiverResources>,
+        context: Arc<ReceiveContext>,
         settings: Arc<IngestSettings>,
         bound: Vec<SocketAddr>,
-        monitor: IngestorHandle,
+        monitor: IngestorMonitor,
     ) -> Self {
         Self {
             context,

@@ -24,19 +24,19 @@ use crate::address::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::{FindingKind, FindingText};
 use crate::lease::LeaseKeeper;
-use crate::order::{LeaseCrossCheckVerdict, PlannedStoreCommand, ReplayEnd};
+use crate::order::{LeaseCrossCheckVerdict, ReplayEnd, Work};
 use crate::random::HashState;
 use crate::receive::queue::{ConnectionId, MessageBurst, PublisherMessages, share_bytes};
 use crate::receive::resolver::PublisherStreamDescriptor;
 use crate::replay::{ReplayUpdate, ReplayUpdateEnvelope, Replayer};
 use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
-use crate::translate::{HashSettingsProbe, SharedTranslatorResources, Translator};
+use crate::translate::{HashSettingsProbe, TranslateContext, Translator};
 use crate::zmtp::MemoryReservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
-use spacing::{AppendBatchPacer, BUSY_BATCH_INTERVAL};
+use spacing::{BUSY_BATCH_INTERVAL, Pacer};
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -58,7 +58,7 @@ const EVICTION_CANDIDATES: usize = 16;
 /// All publishers of an ingestor. Only the driver has them.
 pub(crate) struct Publishers {
     settings: Arc<IngestSettings>,
-    context: SharedTranslatorResources,
+    context: TranslateContext,
     models: Models,
     replayer: Replayer,
     known: HashMap<Arc<Publisher>, TrackedPublisher, HashState>,
@@ -73,7 +73,7 @@ pub(crate) struct Publishers {
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
     last_batch_at: Instant,
-    spacing: AppendBatchPacer,
+    spacing: Pacer,
     lease: LeaseKeeper,
     wants_renewal: bool,
     /// Whether the ingestor is stopping, and has read a connection to its end.
@@ -99,13 +99,13 @@ impl Publishers {
     pub(crate) fn new(
         id: IngestorId,
         settings: Arc<IngestSettings>,
-        context: SharedTranslatorResources,
+        context: TranslateContext,
         replayer: Replayer,
     ) -> Self {
         Self {
             models: Models::new(&settings.models),
             lease: LeaseKeeper::new(id, settings.is_alone),
-            spacing: AppendBatchPacer::new(share_bytes(&settings), Instant::now()),
+            spacing: Pacer::new(share_bytes(&settings), Instant::now()),
             wants_renewal: true,
             has_drained: false,
             waiting: Vec::new(),
@@ -489,7 +489,7 @@ impl Publishers {
     fn update<R>(
         &mut self,
         publisher: &Arc<Publisher>,
-        change: impl FnOnce(&mut TrackedPublisher, &SharedTranslatorResources) -> R,
+        change: impl FnOnce(&mut TrackedPublisher, &TranslateContext) -> R,
     ) -> Option<R> {
         let known = self.known.get_mut(publisher)?;
         let metrics = &self.context.metrics;
@@ -598,4 +598,4 @@ fn start_replay_tasks(
 }
 
 /// One publisher's part of a batch.
-pub(crate) type PublisherWork = (Arc<Publisher>, PlannedStoreCommand);
+pub(crate) type PublisherWork = (Arc<Publisher>, Work);

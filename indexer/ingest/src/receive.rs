@@ -42,7 +42,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// What all connections share.
 #[derive(Debug)]
-pub(crate) struct SharedReceiverResources {
+pub(crate) struct ReceiveContext {
     pub(crate) queue: QueueSender,
     pub(crate) metrics: IngestMetrics,
     pub(crate) findings: Findings,
@@ -58,7 +58,7 @@ pub(crate) struct SharedReceiverResources {
 
 /// Accepts engines until the ingestor stops. A misbehaving sender ends only its own connection.
 pub(crate) async fn accept_engines(
-    context: Arc<SharedReceiverResources>,
+    context: Arc<ReceiveContext>,
     listener: TcpListener,
     resolver: Arc<PublisherResolver>,
     limit: usize,
@@ -110,7 +110,7 @@ fn describe_full_socket(limit: usize) -> FindingText {
     }
 }
 
-impl SharedReceiverResources {
+impl ReceiveContext {
     /// Performs the handshake with an engine that has connected, and receives from the engine.
     async fn serve_accepted(
         &self,
@@ -233,7 +233,7 @@ impl SharedReceiverResources {
 }
 
 struct Receiver<'a> {
-    context: &'a SharedReceiverResources,
+    context: &'a ReceiveContext,
     resolver: &'a PublisherResolver,
     id: ConnectionId,
     share: SharedMemoryBudget,
@@ -310,7 +310,7 @@ impl Receiver<'_> {
         messages: Vec<Frames>,
         reservation: Option<MemoryReservation>,
     ) -> bool {
-        let SharedReceiverResources { metrics, queue, .. } = self.context;
+        let ReceiveContext { metrics, queue, .. } = self.context;
         let size: usize = messages.iter().flatten().map(Bytes::len).sum();
         metrics.received.inc_by(messages.len() as u64);
         metrics.received_bytes.inc_by(size as u64);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::findings::Finding;
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 use crate::pool_engine::{EngineCondition, PoolEngine};
 use crate::publishers::PublisherStatusSnapshot;
 
@@ -81,7 +81,7 @@ pub struct ReportedEngine {
 
 impl IngestReport {
     /// The report of a running ingestor.
-    pub async fn of(monitor: &IngestorHandle) -> Self {
+    pub async fn of(monitor: &IngestorMonitor) -> Self {
         let findings = monitor.findings().list();
         // In this order, a connection whose first event comes in between is listed at least once.
         let silent_hosts = monitor.silent_peers().await;

@@ -54,7 +54,7 @@ const DIGESTS: usize = 8192;
 
 /// What all publishers of an ingestor share.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedTranslatorResources {
+pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
     pub(crate) metrics: IngestMetrics,
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
@@ -65,7 +65,7 @@ pub(crate) struct SharedTranslatorResources {
     offloaded: OffloadedLimits,
 }
 
-impl SharedTranslatorResources {
+impl TranslateContext {
     pub(crate) fn new(
         findings: Findings,
         metrics: IngestMetrics,
@@ -140,11 +140,7 @@ impl Translator {
     }
 
     /// Takes reloaded settings, and withdraws the findings about those that have changed.
-    pub(crate) fn set_model(
-        &mut self,
-        model: Arc<ModelRules>,
-        context: &SharedTranslatorResources,
-    ) {
+    pub(crate) fn set_model(&mut self, model: Arc<ModelRules>, context: &TranslateContext) {
         if model.block_size != self.model.block_size {
             context
                 .findings
@@ -185,7 +181,7 @@ impl Translator {
     pub(crate) fn translate(
         &mut self,
         received: ReceivedMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) -> PendingMessage {
         let mut pending = PendingMessage::new(&received, Arc::clone(&self.model.name));
         let metrics = &context.metrics;
@@ -253,7 +249,7 @@ impl Translator {
         &mut self,
         event: HashedEvent,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let metrics = &context.metrics.events;
         let ignored = |medium: Medium| self.model.gpu_only && medium != Medium::Gpu;
@@ -304,7 +300,7 @@ impl Translator {
         &mut self,
         store: HashedStoreEvent,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let metrics = &context.metrics.events;
         // For an ingestor that joins late, an empty store may be the only sign of a sparse group.
@@ -334,7 +330,7 @@ impl Translator {
         &mut self,
         store: HashedStoreEvent,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let metrics = &context.metrics.events;
         let HashedStoreEvent {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::monitor::IngestorHandle;
+use crate::monitor::IngestorMonitor;
 use crate::publishers::PublisherStatusSnapshot;
 
 /// How long the engines may take to name their sockets.
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits a few seconds at most, and returns whether the store has all replays. `pooled` is the number
 /// of engines in the pool, and `configured` the number in `ingest.connect` that have a replay socket.
-pub async fn wait_for_replays(monitor: &IngestorHandle, pooled: usize, configured: usize) -> bool {
+pub async fn wait_for_replays(monitor: &IngestorMonitor, pooled: usize, configured: usize) -> bool {
     let all_described = async {
         while monitor.pool().engines.len() < pooled {
             sleep(POLL_INTERVAL).await;
@@ -34,7 +34,7 @@ pub async fn wait_for_replays(monitor: &IngestorHandle, pooled: usize, configure
     timeout(REPLAY_TIMEOUT, all_replayed).await.is_ok()
 }
 
-async fn has_all_replays(monitor: &IngestorHandle, configured: usize) -> bool {
+async fn has_all_replays(monitor: &IngestorMonitor, configured: usize) -> bool {
     let expected = configured + monitor.pool().replayed.len();
     let publishers = monitor.publishers().await;
     let replayable = publishers.iter().filter(|view| view.replayable).count();

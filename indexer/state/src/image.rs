@@ -20,7 +20,7 @@ use self::sorted::sorted_blocks;
 pub use self::sorted::{BlockImage, CopyImage};
 use crate::block_sizes::BlockSizes;
 use crate::drains::StoredDrains;
-use crate::learning_state::MissedEventRecovery;
+use crate::learning_state::LearningState;
 use crate::parked::ParkedBlockCopy;
 use crate::publisher::PublisherState;
 use crate::routes::{RecordedRoutes, RouteTable};
@@ -78,7 +78,7 @@ pub enum ImagePiece {
     EndedDrains(Vec<DrainId>),
     Runs(Vec<RunImage>),
     Lease(Lease),
-    Learning(Box<MissedEventRecovery>),
+    Learning(Box<LearningState>),
     /// Ascending by medium and engine hash.
     Uncertain(Vec<UncertainBlockImage>),
     BlockSizes(BlockSizes),

@@ -13,7 +13,7 @@ use crate::parked::ParkedBlockCopies;
 /// One publisher's recovery from missed events. Its table has the flags of single blocks. Images
 /// serialize this struct and its parts, so the order and types of their fields must never change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MissedEventRecovery {
+pub struct LearningState {
     /// At most one for each medium.
     pub(crate) revalidations: Vec<Revalidation>,
     pub(crate) questions: PublisherQuestions,
@@ -36,7 +36,7 @@ pub(crate) enum BlockEvidence {
     Answer,
 }
 
-impl MissedEventRecovery {
+impl LearningState {
     pub(crate) fn note_loss(&mut self, trust: Trust) {
         self.loss = Some(self.loss.map_or(trust, |earlier| earlier.min(trust)));
     }

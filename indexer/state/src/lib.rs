@@ -78,7 +78,7 @@ pub use image::{
     BlockImage, CopyImage, ImagePiece, PublisherImage, RouteKeyImage, RouteTableImage,
     RunCopiesImage, RunImage, UncertainBlockImage,
 };
-pub use learning_state::MissedEventRecovery;
+pub use learning_state::LearningState;
 pub use leases::StoredLeases;
 pub use limits::{Counters, StateLimits, StateStats};
 pub use parked::ParkedBlockCopy;

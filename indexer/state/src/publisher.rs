@@ -29,7 +29,7 @@ use proto_model::{
 use crate::block_sizes::BlockSizes;
 use crate::deltas::{DeltaWriter, HolderIdAllocator};
 use crate::groups::{KnownCacheGroups, MARKERS};
-use crate::learning_state::MissedEventRecovery;
+use crate::learning_state::LearningState;
 use crate::limits::{Counters, StateLimits};
 use crate::order::PublisherPosition;
 use crate::parked::ParkedBlockCopies;
@@ -71,7 +71,7 @@ pub(crate) struct PublisherState {
     /// Inner markers whose keys are not known; see `layout/unplaced.rs`.
     pub(crate) unplaced: ParkedBlockCopies,
     pub(crate) sizes: BlockSizes,
-    pub(crate) learning: MissedEventRecovery,
+    pub(crate) learning: LearningState,
     /// Markers that are members, by medium.
     markers: [u64; Medium::ALL.len()],
 }
@@ -114,7 +114,7 @@ impl PublisherState {
             parked: ParkedBlockCopies::default(),
             unplaced: ParkedBlockCopies::default(),
             sizes: BlockSizes::default(),
-            learning: MissedEventRecovery::default(),
+            learning: LearningState::default(),
             markers: [0; Medium::ALL.len()],
         }
     }
@@ -200,7 +200,7 @@ impl PublisherState {
         self.empty(context);
 
         self.groups = KnownCacheGroups::default();
-        self.learning = MissedEventRecovery::default();
+        self.learning = LearningState::default();
         self.sizes = BlockSizes::default();
         self.incarnation = Incarnation(self.incarnation.0 + 1);
         self.position = position;

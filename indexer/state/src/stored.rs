@@ -11,7 +11,7 @@ use crate::groups::CacheGroupAdmissionVerdict;
 use crate::learning_state::BlockEvidence;
 use crate::parked::ParkedBlockCopy;
 use crate::publisher::KnownKeySpace;
-use crate::table::{Block, ChainSegment, PREFETCHED_BLOCKS, SlotId};
+use crate::table::{Block, PREFETCHED_BLOCKS, SlotId, Stretch};
 
 /// Where the copies of one change go.
 #[derive(Debug, Clone, Copy)]
@@ -133,7 +133,7 @@ impl ChangeApplier<'_, '_> {
             return 0;
         }
 
-        let added = self.state.table.add_stretch(ChainSegment {
+        let added = self.state.table.add_stretch(Stretch {
             blocks,
             parent,
             space: target.space,

@@ -37,7 +37,7 @@ pub(crate) use self::run::Block;
 use self::run::{BlockRunWithMasks, has, positions, set};
 pub(crate) use self::run_list::SlotId;
 use self::run_list::{RunList, RunNumber, SHORT_STRETCH, position_of, run_of, slot_id};
-pub(crate) use self::stretches::{ChainSegment, PREFETCHED_BLOCKS};
+pub(crate) use self::stretches::{PREFETCHED_BLOCKS, Stretch};
 pub use self::uncertainty::UncertaintyFlags;
 
 /// Most copies of one block on one medium in one group that are counted.

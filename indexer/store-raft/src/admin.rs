@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::tls::TlsClient;
-use indexer_store::grpc::{ClusterIdInterceptor, call_failure};
+use indexer_store::grpc::{ExpectedStore, call_failure};
 use proto_api::v1;
 use proto_api::v1::store_admin_client::StoreAdminClient;
 use proto_api::v1::{
@@ -33,7 +33,7 @@ const HOPS_MAX: usize = 8;
 /// The wait when no leader is known.
 const HOP_PAUSE: Duration = Duration::from_millis(250);
 
-type Stub = StoreAdminClient<InterceptedService<Channel, ClusterIdInterceptor>>;
+type Stub = StoreAdminClient<InterceptedService<Channel, ExpectedStore>>;
 
 /// Administers a Raft cluster through any of its nodes.
 #[derive(Debug, Clone)]
@@ -124,7 +124,7 @@ impl AdminClient {
         let request = InitialiseStoreRequest {
             members: members.iter().map(member).collect(),
         };
-        let mut client = self.client(&self.address, ClusterIdInterceptor::default())?;
+        let mut client = self.client(&self.address, ExpectedStore::default())?;
         self.outcome(&self.address, client.initialise(request).await)
     }
 
@@ -171,7 +171,7 @@ impl AdminClient {
         let request = UpdateStoreRequest {
             member: Some(member(&(id, address.to_owned()))),
         };
-        let mut client = self.client(&self.address, ClusterIdInterceptor::default())?;
+        let mut client = self.client(&self.address, ExpectedStore::default())?;
         self.outcome(&self.address, client.update(request).await)
     }
 
@@ -217,7 +217,7 @@ impl AdminClient {
     }
 
     async fn status_at(&self, address: &str) -> Result<ClusterStatus, AdminError> {
-        let mut client = self.client(address, ClusterIdInterceptor::default())?;
+        let mut client = self.client(address, ExpectedStore::default())?;
         let status = client.status(StoreStatusRequest {}).await;
         let status = status.map_err(|status| self.unreachable(address, &status))?;
         Ok(status.into_inner().into())
@@ -229,14 +229,14 @@ impl AdminClient {
         F: Future<Output = Result<Response<StoreAdminReply>, Status>>,
     {
         let mut address = self.address.clone();
-        let mut store = ClusterIdInterceptor::default();
+        let mut store = ExpectedStore::default();
         let mut hops = 0;
         loop {
             let client = self.client(&address, store.clone())?;
             let reply = call(client).await;
             hops += 1;
             if let Ok(reply) = &reply {
-                store = ClusterIdInterceptor::from_response(reply.metadata());
+                store = ExpectedStore::from_response(reply.metadata());
             }
 
             let refusal = reply
@@ -257,7 +257,7 @@ impl AdminClient {
         }
     }
 
-    fn client(&self, address: &str, store: ClusterIdInterceptor) -> Result<Stub, AdminError> {
+    fn client(&self, address: &str, store: ExpectedStore) -> Result<Stub, AdminError> {
         let endpoint = endpoint(address);
         let endpoint = endpoint.map_err(|status| self.unreachable(address, &status))?;
         let channel = host::connect(

@@ -18,7 +18,7 @@ pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
 /// Clones share one Raft cluster view.
 #[derive(Clone)]
-pub(crate) struct LocalRaftHandle {
+pub(crate) struct RaftCluster {
     pub(crate) settings: Arc<RaftSettings>,
     pub(crate) raft: Raft<TypeConfig>,
     pub(crate) client: Arc<MemberClient>,
@@ -27,7 +27,7 @@ pub(crate) struct LocalRaftHandle {
     pub(crate) peers: Arc<Mutex<BTreeMap<NodeId, String>>>,
 }
 
-impl LocalRaftHandle {
+impl RaftCluster {
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, String> {
         self.peers.lock().clone()
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use self::change::MembershipChangeGuard;
 pub(crate) use self::joining::JoinRequester;
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::rpc::client::{Member, within};
 use crate::state_machine::SharedStateMachine;
@@ -54,7 +54,7 @@ fn refuse<T>(reason: StoreRefusalReason, message: impl Into<String>) -> Result<T
 }
 
 pub(crate) struct MembershipManager {
-    pub(crate) cluster: LocalRaftHandle,
+    pub(crate) cluster: RaftCluster,
     pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) machine: Arc<SharedStateMachine>,
     /// One permit, for the change under way.

@@ -14,7 +14,7 @@ use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreSta
 use proto_model::Rules;
 use tokio::sync::Notify;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::health::{majority_lost, millis};
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipManager;
@@ -26,7 +26,7 @@ use crate::types::{ClusterId, NODES_MAX, NodeId};
 use crate::watch::WatchServer;
 
 pub(crate) struct Node {
-    pub(crate) cluster: LocalRaftHandle,
+    pub(crate) cluster: RaftCluster,
     /// Size of the directory when it was last measured.
     pub(crate) disk_bytes: AtomicU64,
     /// That size plus the free space of its volume; 0 if it is not known.

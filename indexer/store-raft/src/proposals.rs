@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::compat::BackwardCompatibleEventFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
@@ -53,7 +53,7 @@ const WAITING_MAX: usize = 4096;
 
 /// Accepts appends while this node leads.
 pub(crate) struct ProposalQueue {
-    cluster: LocalRaftHandle,
+    cluster: RaftCluster,
     metrics: Arc<NodeMetrics>,
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
@@ -73,7 +73,7 @@ struct QueuedProposal {
 impl ProposalQueue {
     /// The caller must run the returned future, which proposes the queued batches.
     pub(crate) fn new(
-        cluster: LocalRaftHandle,
+        cluster: RaftCluster,
         metrics: Arc<NodeMetrics>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -230,7 +230,7 @@ async fn leadership_lost(
 
 /// Proposes queued batches in groups.
 struct Proposer {
-    cluster: LocalRaftHandle,
+    cluster: RaftCluster,
     deadline: Duration,
     metrics: Arc<NodeMetrics>,
 }

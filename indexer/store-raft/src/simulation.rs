@@ -31,7 +31,7 @@ mod writer;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use self::fleet::SimulatedRaftCluster;
+use self::fleet::Fleet;
 use self::host::SimulatedEnvironment;
 
 /// A broken invariant.
@@ -58,7 +58,7 @@ fn run(seed: u64) -> SimulationOutcome {
 /// The seed draws the nodes' settings, and every delay.
 fn simulate(
     seed: u64,
-    steps: impl AsyncFnOnce(&mut SimulatedRaftCluster) -> Result<(), Violation>,
+    steps: impl AsyncFnOnce(&mut Fleet) -> Result<(), Violation>,
 ) -> SimulationOutcome {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
@@ -66,7 +66,7 @@ fn simulate(
 
     let (world, result) = runtime.block_on(Box::pin(async {
         let world = SimulatedEnvironment::enter(seed);
-        let mut fleet = SimulatedRaftCluster::drawn(seed);
+        let mut fleet = Fleet::drawn(seed);
         let result = Box::pin(steps(&mut fleet)).await;
         let result = result.map_err(|violation| format!("{violation}\n{}", fleet.describe()));
         (world, result)

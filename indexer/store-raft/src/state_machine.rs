@@ -27,7 +27,7 @@ use tokio::sync::{Notify, Semaphore};
 use crate::disk::{DiskError, NodeDisk};
 use crate::health::NodeHealth;
 use crate::runtime;
-use crate::state_machine::position::AppliedLogAndMembership;
+use crate::state_machine::position::AppliedPosition;
 use crate::types::{
     ClusterId, EntryApplyResult, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig,
     entry_weight,
@@ -44,7 +44,7 @@ pub(crate) struct SharedStateMachine {
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) disk: NodeDisk,
     /// Changed only by the one task that applies.
-    position: Mutex<AppliedLogAndMembership>,
+    position: Mutex<AppliedPosition>,
     /// Set when start-up is over. Until then openraft gets the saved snapshot, because it purges
     /// the log up to that snapshot.
     running: AtomicBool,
@@ -94,7 +94,7 @@ impl StateMachine {
                 watched,
                 health,
                 disk,
-                position: Mutex::new(saved.map(AppliedLogAndMembership::from).unwrap_or_default()),
+                position: Mutex::new(saved.map(AppliedPosition::from).unwrap_or_default()),
                 running: AtomicBool::new(false),
                 bytes_since_snapshot: AtomicU64::new(0),
                 grown: Notify::new(),

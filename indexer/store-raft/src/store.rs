@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::disk::{BACKUP, DiskSettings, NodeDisk, OpenError, RECOVERED_FROM};
 use crate::health::{NodeHealth, millis};
 use crate::leadership::elections::campaign;
@@ -270,7 +270,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         .map_err(unreadable)?;
     shared.run();
 
-    let cluster = LocalRaftHandle {
+    let cluster = RaftCluster {
         peers: Arc::new(Mutex::new(settings.peers.clone())),
         settings,
         raft,

@@ -19,14 +19,14 @@ use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};
 use proto_model::Revision;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::rpc::client::COMMITTED_TIMEOUT;
 
 /// How long a reader that is ahead of this node waits for the node to catch up.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) struct WatchServer {
-    pub(crate) cluster: LocalRaftHandle,
+    pub(crate) cluster: RaftCluster,
     pub(crate) watched: WatchedState,
 }
 

@@ -27,7 +27,7 @@ static OPEN: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scrip
 /// The history that Redis held when it was opened.
 #[derive(Debug, Clone)]
 pub(crate) struct HistoryMetadataAtOpen {
-    pub(crate) began: HistoryOpenEffect,
+    pub(crate) began: EpochStart,
     /// The epoch's first revision, which also identifies it.
     pub(crate) epoch: String,
     /// The identity of the epoch's server.
@@ -43,7 +43,7 @@ pub(crate) struct HistoryMetadataAtOpen {
 
 /// What opening the history started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HistoryOpenEffect {
+pub(crate) enum EpochStart {
     /// The existing epoch continues.
     Nothing,
     /// Redis was empty: a new history.
@@ -80,12 +80,12 @@ pub(crate) async fn open(
     let opened = read_opened(link.script(&mut invocation).await?, server)?;
 
     match opened.began {
-        HistoryOpenEffect::Nothing => {}
-        HistoryOpenEffect::Fresh => tracing::warn!(
+        EpochStart::Nothing => {}
+        EpochStart::Fresh => tracing::warn!(
             revision = opened.revision.0,
             "Redis held no index; a new history begins, and engines fill it anew"
         ),
-        HistoryOpenEffect::Epoch => tracing::warn!(
+        EpochStart::Epoch => tracing::warn!(
             revision = opened.revision.0,
             "Redis restarted, failed over or lost its latest data; a new epoch begins, readers load again"
         ),
@@ -96,9 +96,9 @@ pub(crate) async fn open(
 /// Reads the reply of `open.lua`. The fields are written in the order of the reply's items.
 fn read_opened(mut reply: ScriptReply, server: String) -> Result<HistoryMetadataAtOpen, LinkError> {
     let began = match reply.text()?.as_str() {
-        "same" => HistoryOpenEffect::Nothing,
-        "fresh" => HistoryOpenEffect::Fresh,
-        "epoch" => HistoryOpenEffect::Epoch,
+        "same" => EpochStart::Nothing,
+        "fresh" => EpochStart::Fresh,
+        "epoch" => EpochStart::Epoch,
         _ => {
             let what = "there is a stream but no meta key".to_owned();
             return Err(LinkError::Damaged(what));

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::headers::{EndpointHeaderUpdate, EndpointPublisherHeaders, PublisherHeaderCache};
 use self::order_check::{BatchOrderChecker, endpoints};
-use self::tail::FailoverResendBuffer;
+use self::tail::ResendBuffer;
 use crate::budget::UncheckpointedByteLimits;
 use crate::connection::COMMAND_TIMEOUT;
 use crate::epoch::{HistoryMetadataAtOpen, open, previous_end};
@@ -72,7 +72,7 @@ pub(crate) struct GroupCommitter {
     /// The rules that batches are checked against. Within an epoch they never go back.
     rules: Rules,
     read_rules_at: Instant,
-    tail: FailoverResendBuffer,
+    tail: ResendBuffer,
     /// Set from the sign of another epoch until it is opened, which may take more than one append.
     must_reopen: bool,
     /// The identity of the epoch's server.
@@ -113,7 +113,7 @@ impl GroupCommitter {
             headers: PublisherHeaderCache::default(),
             rules: Rules::FIRST,
             read_rules_at: Instant::now(),
-            tail: FailoverResendBuffer::default(),
+            tail: ResendBuffer::default(),
             must_reopen: false,
             server: opened.server,
             epoch: opened.epoch,
@@ -205,7 +205,7 @@ impl GroupCommitter {
     /// Queues the batches that were acknowledged after the end of the epoch before `new_epoch`.
     async fn find_lost_batches(&mut self, new_epoch: &str) -> Result<(), LinkError> {
         let Some(end) = previous_end(&self.link, &self.keys, new_epoch).await? else {
-            self.tail = FailoverResendBuffer::default();
+            self.tail = ResendBuffer::default();
             return Ok(());
         };
 

@@ -6,7 +6,7 @@ use common_server::metrics::{
     Counter, FloatGauge, Histogram, Registry, SignedGauge, exponential_histogram,
 };
 
-use crate::epoch::{HistoryMetadataAtOpen, HistoryOpenEffect};
+use crate::epoch::{EpochStart, HistoryMetadataAtOpen};
 use crate::link::ServerMemory;
 
 /// All metrics of a store on Redis. Clones share them.
@@ -117,7 +117,7 @@ impl RedisMetrics {
     }
 
     pub(crate) fn opened(&self, opened: &HistoryMetadataAtOpen) {
-        if opened.began != HistoryOpenEffect::Nothing {
+        if opened.began != EpochStart::Nothing {
             self.epochs.inc();
         }
     }

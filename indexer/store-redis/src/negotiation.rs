@@ -10,7 +10,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use indexer_store::{ConfigurationOffer, ConfigurationShortfallReporter, configuring, negotiate};
+use indexer_store::{AgreementFindings, ConfigurationOffer, configuring, negotiate};
 use proto_model::{Configuration, HistoryId, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
@@ -55,7 +55,7 @@ pub(crate) struct ConfigurationNegotiator {
     rules_seen: Option<Rules>,
     /// The distinct offers that count, each with the polls since it was last in `readers`.
     offers: Vec<(ConfigurationOffer, u32)>,
-    findings: ConfigurationShortfallReporter,
+    findings: AgreementFindings,
     memory_findings: MemoryWarningReporter,
 }
 
@@ -86,7 +86,7 @@ impl ConfigurationNegotiator {
             needs_no_challenge: began_history && !settings.state.keep_format,
             rules_seen: None,
             offers: Vec::new(),
-            findings: ConfigurationShortfallReporter::new(settings.state.offer()),
+            findings: AgreementFindings::new(settings.state.offer()),
             memory_findings: MemoryWarningReporter::default(),
             settings,
         }

@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::CommitQueueSender;
 use crate::connection::check_tls;
-use crate::epoch::{HistoryOpenEffect, open};
+use crate::epoch::{EpochStart, open};
 use crate::error::ConnectError;
 use crate::expiry::ExpiryClock;
 use crate::follow::{StreamFollower, start_watch};
@@ -85,7 +85,7 @@ impl RedisStore {
                 closed.clone(),
             );
 
-            let began_history = opened.began == HistoryOpenEffect::Fresh;
+            let began_history = opened.began == EpochStart::Fresh;
             let mut negotiator = ConfigurationNegotiator::new(
                 Arc::clone(&settings),
                 clock.clone(),

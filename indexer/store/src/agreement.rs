@@ -38,13 +38,13 @@ pub struct ConfigurationOffer {
 
 /// Reports where the configuration in force falls short of what this process could do.
 #[derive(Debug)]
-pub struct ConfigurationShortfallReporter {
+pub struct AgreementFindings {
     own: ConfigurationOffer,
     started: Instant,
     diagnoses: Diagnoses,
 }
 
-impl ConfigurationShortfallReporter {
+impl AgreementFindings {
     #[must_use]
     pub fn new(own: ConfigurationOffer) -> Self {
         Self {

@@ -14,7 +14,7 @@ use common_server::metrics::Registry;
 use proto_model::{Batch, Cursor, Lease, Publisher, Revision};
 use tokio::sync::Mutex;
 
-use crate::agreement::ConfigurationShortfallReporter;
+use crate::agreement::AgreementFindings;
 use crate::batch::{batch_weight, stamped};
 use crate::clocks::clock;
 use crate::disk::{Backup, JournalHandle, OpenError};
@@ -38,7 +38,7 @@ pub struct EmbeddedStore {
     journal: Option<JournalHandle>,
     /// Without a journal, appends wait here, where they block no thread.
     applying: Arc<Mutex<()>>,
-    _findings: ConfigurationShortfallReporter,
+    _findings: AgreementFindings,
 }
 
 impl EmbeddedStore {
@@ -68,7 +68,7 @@ impl EmbeddedStore {
     }
 
     fn new(watched: WatchedState, batch_bytes_max: usize, journal: Option<JournalHandle>) -> Self {
-        let findings = ConfigurationShortfallReporter::new(watched.shared.settings.offer());
+        let findings = AgreementFindings::new(watched.shared.settings.offer());
         findings.report(watched.configuration());
 
         Self {

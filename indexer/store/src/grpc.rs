@@ -20,7 +20,7 @@ use tonic::transport::Endpoint;
 use crate::settings::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
-pub use expected_store::ClusterIdInterceptor;
+pub use expected_store::ExpectedStore;
 pub use older_readers::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
 

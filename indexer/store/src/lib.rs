@@ -31,8 +31,7 @@ pub mod snapshot_file {
 }
 
 pub use agreement::{
-    ConfigurationOffer, ConfigurationShortfallReporter, STORE_FORMAT, configuring, negotiate,
-    report_divergence,
+    AgreementFindings, ConfigurationOffer, STORE_FORMAT, configuring, negotiate, report_divergence,
 };
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, needs_store_time, stamped};

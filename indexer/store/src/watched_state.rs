@@ -38,7 +38,7 @@ use proto_model::{
 use tokio::sync::watch;
 
 pub use self::confirmations::FreshnessConfirmations;
-use self::core::{DeltaFeedState, SharedState};
+use self::core::{DeltaFeed, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::RingLookup;
 pub use self::usage::STORE_FULL;
@@ -89,7 +89,7 @@ impl WatchedState {
     pub fn new(state: State, revision: Revision, settings: StateSettings) -> Self {
         Self {
             shared: Arc::new(SharedState {
-                core: Mutex::new(DeltaFeedState::at(&state, revision, &settings)),
+                core: Mutex::new(DeltaFeed::at(&state, revision, &settings)),
                 state: Mutex::new(state),
                 changed: watch::Sender::new(()),
                 settings,

@@ -36,8 +36,8 @@ pub use index::{Fleet, start_index};
 pub(crate) use index::{TOKENIZER, caught_up, start_discoverable_engines, start_engines};
 pub use manifests::{InferenceModelManifest, Manifests, PickingMode};
 pub use programs::Programs;
-pub use stack::{FrontEnd, FrontEndWithEngines, InjectedOutage};
-pub use steady::{ClosedLoopLoad, MakeRequest, ObservedResponse};
+pub use stack::{FrontEnd, InjectedOutage, Stack};
+pub use steady::{MakeRequest, ObservedResponse, SteadyLoad};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

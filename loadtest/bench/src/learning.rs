@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use simulator::Faults;
 
 use self::fleet::{KvEventsMode, WarmFleet};
-use self::traffic::{ConversationGenerator, ServedTurn};
+use self::traffic::{ServedTurn, Traffic};
 use crate::Report;
 
 const PHASES: [&str; 4] = ["late start", "1 % lost", "outages", "two turnovers"];
@@ -102,7 +102,7 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 
 async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<HitRatesAndAccuracy> {
     let requests = args.requests as usize;
-    let mut traffic = ConversationGenerator::new(args.seed);
+    let mut traffic = Traffic::new(args.seed);
     let fleet = WarmFleet::start(kvatlas, events, &traffic.system_prompts).await?;
     let late_start = traffic.send(&fleet, requests, CONCURRENCY).await?;
 
@@ -158,7 +158,7 @@ async fn play(args: &Args, kvatlas: &Path, events: KvEventsMode) -> Result<HitRa
 /// no index can know what a concurrent request will evict.
 async fn exact_percent(
     fleet: &WarmFleet,
-    traffic: &mut ConversationGenerator,
+    traffic: &mut Traffic,
     requests: usize,
 ) -> Result<(f64, f64)> {
     let mut decisions = 0;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::ResidentMemory;
 
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::usage::processor_seconds;
 
 /// The duration of the warm-up, as a share of the measurement's.
@@ -46,7 +46,7 @@ pub(crate) struct MeasuredCost {
     pub(crate) operations_per_second: f64,
     /// The mean over all slices.
     pub(crate) resident_bytes: f64,
-    pub(crate) latency_seconds: SortedSamples,
+    pub(crate) latency_seconds: Quantiles,
 }
 
 impl<S> NamedSubject<S> {
@@ -158,7 +158,7 @@ impl ResourceMeter {
             cpu_seconds_by_process,
             operations_per_second: operations / self.time_in_slices.as_secs_f64(),
             resident_bytes: self.resident_bytes_sum as f64 / self.slices as f64,
-            latency_seconds: SortedSamples::of(latencies.collect()),
+            latency_seconds: Quantiles::of(latencies.collect()),
         })
     }
 }

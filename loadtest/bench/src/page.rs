@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::{LosslessPublisher, Prompt, payload};
+use loadtest_engines::{Feed, Prompt, payload};
 use loadtest_testbed::{Port, eventually};
 use proto_api::v1::routes_client::RoutesClient;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, ReportDecisionsRequest};
@@ -81,8 +81,8 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 }
 
 /// An engine with a full cache.
-async fn engine(subscriber: &str, number: usize) -> Result<LosslessPublisher> {
-    let mut feed = LosslessPublisher::connect(subscriber, number, MODEL).await?;
+async fn engine(subscriber: &str, number: usize) -> Result<Feed> {
+    let mut feed = Feed::connect(subscriber, number, MODEL).await?;
     let own = u32::try_from(number)?;
     let shared = u32::MAX - u32::try_from(number / NEIGHBOURS)?;
     for (prompt, blocks) in [(own, BLOCKS - SHARED_BLOCKS), (shared, SHARED_BLOCKS)] {
@@ -96,7 +96,7 @@ async fn engine(subscriber: &str, number: usize) -> Result<LosslessPublisher> {
 }
 
 /// Reports made-up decisions, as pickers would.
-async fn report_decisions(deployment: &Deployment, engines: &[LosslessPublisher]) -> Result<()> {
+async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<()> {
     let url = deployment.scorer().url(Port::Grpc);
     let mut routes = RoutesClient::connect(url).await?;
     let address = |at: usize| engines[at % engines.len()].address.clone();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use loadtest_engines::{Engine, LosslessConnection, LosslessPublisher, Prompt, payload, stamp};
+use loadtest_engines::{Engine, Feed, FeedConnection, Prompt, payload, stamp};
 use simulator::engine::CacheEvent;
 use simulator::unix_time;
 
@@ -59,7 +59,7 @@ pub(crate) struct PublisherFleet {
     prompts: PromptEventSource,
     engines: Vec<ConnectedPublisher>,
     /// Consecutive engines share one.
-    connections: Vec<LosslessConnection>,
+    connections: Vec<FeedConnection>,
     /// The engine that sends next.
     next: usize,
 }
@@ -169,13 +169,13 @@ impl PublisherFleet {
     ) -> Result<Self> {
         let mut connections = Vec::new();
         for _ in 0..engines.len().div_ceil(engines_per_connection) {
-            connections.push(LosslessConnection::open(subscriber).await?);
+            connections.push(FeedConnection::open(subscriber).await?);
         }
 
         let mut connected = Vec::new();
         for (index, address) in engines.map(Engine::address_of).enumerate() {
             connected.push(ConnectedPublisher {
-                topic: LosslessPublisher::topic(&address, MODEL),
+                topic: Feed::topic(&address, MODEL),
                 address,
                 sequence: 0,
                 connection: index / engines_per_connection,
@@ -197,7 +197,7 @@ impl PublisherFleet {
     /// Replaces all connections, as engines do when their subscriber has restarted.
     pub(crate) async fn reconnect(&mut self, subscriber: &str) -> Result<()> {
         for connection in &mut self.connections {
-            *connection = LosslessConnection::open(subscriber).await?;
+            *connection = FeedConnection::open(subscriber).await?;
         }
         Ok(())
     }

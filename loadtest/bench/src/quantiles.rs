@@ -2,9 +2,9 @@
 
 /// Sorted samples.
 #[derive(Default)]
-pub(crate) struct SortedSamples(Vec<f64>);
+pub(crate) struct Quantiles(Vec<f64>);
 
-impl SortedSamples {
+impl Quantiles {
     pub(crate) fn of(mut times: Vec<f64>) -> Self {
         times.sort_unstable_by(f64::total_cmp);
         Self(times)
@@ -24,9 +24,9 @@ mod tests {
 
     #[test]
     fn quantiles_are_values_that_occurred() {
-        let times = SortedSamples::of((1..=1_000).rev().map(f64::from).collect());
+        let times = Quantiles::of((1..=1_000).rev().map(f64::from).collect());
         let found = [0.0, 0.5, 0.99, 1.0].map(|share| times.at(share));
         assert_eq!(found, [1.0, 500.0, 990.0, 1_000.0]);
-        assert_eq!(SortedSamples::of(Vec::new()).at(0.5), 0.0);
+        assert_eq!(Quantiles::of(Vec::new()).at(0.5), 0.0);
     }
 }

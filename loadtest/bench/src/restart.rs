@@ -11,7 +11,7 @@ use loadtest_testbed::{Cgroup, LIMIT, ResidentMemory, Server, Testbed, retry, st
 
 use crate::Report;
 use crate::publishers::{MessageMix, PROMPT_BLOCKS, PublisherFleet};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::report::name_of;
 use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
@@ -183,7 +183,7 @@ impl<'a> Trial<'a> {
             }
 
             for (binary, restarts) in binaries.iter().zip(of_binaries) {
-                let seconds = SortedSamples::of(restarts.seconds);
+                let seconds = Quantiles::of(restarts.seconds);
                 report.row([
                     log.to_owned(),
                     role.to_owned(),

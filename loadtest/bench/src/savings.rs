@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use simulator::engine::{CacheEvent, VllmVersion};
 use simulator::{EngineSim, EventsEndpoint};
 use tokio::task::JoinSet;
-use traffic::ChatRequestSender;
-use truth::{CAUSES, MissCauseOracle};
+use traffic::Traffic;
+use truth::{CAUSES, GroundTruth};
 
 use crate::Report;
 use crate::fleet::Trace;
@@ -72,13 +72,13 @@ pub(crate) async fn run(args: &Args, kvatlas: &Path) -> Result<Vec<Report>> {
 /// Engines, and the test bed of the processes around them.
 struct SavingsTestbed {
     engines: Vec<EngineSim>,
-    truth: Arc<Mutex<MissCauseOracle>>,
+    truth: Arc<Mutex<GroundTruth>>,
     bed: Testbed,
 }
 
 impl SavingsTestbed {
     async fn new(kvatlas: &Path, engines: usize, tokens: usize, speed: f64) -> Result<Self> {
-        let truth = Arc::<Mutex<MissCauseOracle>>::default();
+        let truth = Arc::<Mutex<GroundTruth>>::default();
         let engines = start_engines(engines, MODEL, |config| {
             let truth = Arc::clone(&truth);
             let follow = move |engine: &str, events: &[CacheEvent]| {
@@ -206,7 +206,7 @@ async fn causes(args: &Args, kvatlas: &Path) -> Result<Report> {
     let entrances = gateways.iter().map(|gateway| gateway.address(Port::Listen));
 
     setup.until_counted(second).await?;
-    let requests = ChatRequestSender::run(entrances.collect(), &setup.truth, args, true).await?;
+    let requests = Traffic::run(entrances.collect(), &setup.truth, args, true).await?;
     let sums = [
         counted(first, requests.len()).await?,
         counted(second, requests.len()).await?,
@@ -268,7 +268,7 @@ async fn round_robin(args: &Args, kvatlas: &Path) -> Result<Report> {
         .await?;
     setup.until_counted(listener).await?;
     let engines = setup.engines.iter().map(EngineSim::address).collect();
-    let requests = ChatRequestSender::run(engines, &setup.truth, args, false).await?;
+    let requests = Traffic::run(engines, &setup.truth, args, false).await?;
     let truth: usize = requests.iter().map(|(_, causes)| causes[1]).sum();
     settled(listener).await?;
     let command = [

@@ -23,13 +23,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_testbed::{Port, Server, Testbed};
 
-use self::calls::{Api, ClosedLoopCallers};
+use self::calls::{Api, Callers};
 use self::client::{dense, queries, verify};
 use crate::Report;
 use crate::baseline::BaselineServer;
 use crate::measure::{NamedSubject, measure, parse_seconds};
 use crate::publishers::PublisherFleet;
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
 
@@ -137,7 +137,7 @@ async fn latencies(args: &Args, world: &mut ScoreDeployment) -> Result<Report> {
         }
     }
     for (events, (sent, seconds, times)) in rows.into_iter().zip(sums) {
-        let (score, echo) = (SortedSamples::of(times.0), SortedSamples::of(times.1));
+        let (score, echo) = (Quantiles::of(times.0), Quantiles::of(times.1));
         let figures = [score.at(0.5), score.at(0.99), echo.at(0.5), echo.at(0.99)];
         let name = match events {
             BackgroundEventLoad::None => "none",
@@ -228,10 +228,10 @@ async fn forms(args: &Args, world: &ScoreDeployment) -> Result<Report> {
             queries(&world.prompts),
         ),
     ] {
-        let calls = ClosedLoopCallers::connect(scorer, api, None, &requests, args.callers);
+        let calls = Callers::connect(scorer, api, None, &requests, args.callers);
         let mut sides = vec![NamedSubject::start(&format!("scorer, {form}"), calls).await?];
         if matches!(api, Api::Score(_)) {
-            let calls = ClosedLoopCallers::connect(
+            let calls = Callers::connect(
                 &world.echo,
                 Api::Score(Port::Listen),
                 None,
@@ -256,7 +256,7 @@ async fn replicated(
     let side = async |name: &str, kvatlas: &Deployment, requests: Requests, callers: usize| {
         verify(kvatlas, &prompts).await?;
         let credentials = kvatlas.credentials.as_ref();
-        let calls = ClosedLoopCallers::connect(
+        let calls = Callers::connect(
             kvatlas.scorer(),
             Api::Score(Port::Grpc),
             credentials,
@@ -313,7 +313,7 @@ const COST_COLUMNS: &[&str] = &[
 async fn add_costs(
     report: &mut Report,
     args: &Args,
-    sides: &mut [NamedSubject<ClosedLoopCallers>],
+    sides: &mut [NamedSubject<Callers>],
 ) -> Result<()> {
     let time = args.seconds * u32::try_from(args.turns * sides.len())?;
     let costs = measure(sides, time).await?;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::publishers::{MessageMix, PublisherFleet, now_micros};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::report::name_of;
 use crate::usage::{ProcessResourceUsage, machine};
 
@@ -126,7 +126,7 @@ async fn measure(
     let paced_events = sent_at * (WARM_UP + time).as_secs_f64();
     let [paced_processor, paced_written] =
         costs(&before, &deployment.usage()?, paced_events as u64);
-    let delays = SortedSamples::of(delays);
+    let delays = Quantiles::of(delays);
 
     let started = match deployment.restart_scorer().await.context("cold start")? {
         Some(time) => {
@@ -137,7 +137,7 @@ async fn measure(
         None => "-".to_owned(),
     };
     let flooded = beside_flood(&deployment, engines, time);
-    let flooded = SortedSamples::of(Box::pin(flooded).await.context("flood")?);
+    let flooded = Quantiles::of(Box::pin(flooded).await.context("flood")?);
     Ok([
         name_of(&store),
         engines.to_string(),

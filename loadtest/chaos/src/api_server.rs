@@ -17,7 +17,7 @@ use simulator::unix_time;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::links::{FaultInjectingNetwork, NetworkParty};
+use crate::links::{Links, NetworkParty};
 
 const USER: &str = "system:serviceaccount:default:scheduler";
 const ROLES_TOKEN: &str = "the-token-of-the-ingestors-and-scorers";
@@ -52,7 +52,7 @@ pub(crate) struct ApiServer {
 }
 
 impl ApiServer {
-    pub(crate) async fn start(folder: &Path, links: &FaultInjectingNetwork) -> Result<Self> {
+    pub(crate) async fn start(folder: &Path, links: &Links) -> Result<Self> {
         let listener = TcpListener::bind(loopback(0)).await?;
         let port = listener.local_addr()?.port();
         let proxy = links.proxy(port, NetworkParty::ApiServer).await?;

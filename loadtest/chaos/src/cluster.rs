@@ -19,8 +19,8 @@ pub(crate) use self::nodes::{StoreNode, Tmpfs};
 use self::replicated_redis::RedisProcess;
 use crate::api_server::ApiServer;
 use crate::fleet::{ENGINES, Fleet, MODEL};
-use crate::links::{FaultInjectingNetwork, NetworkParty};
-use crate::member::{CLOCK_VARIABLE, ProcessUnderTest};
+use crate::links::{Links, NetworkParty};
+use crate::member::{CLOCK_VARIABLE, Member};
 use crate::scenario::{CUT_OFF_ENGINE, LARGE_MODEL, Scenario};
 use crate::warm::{self, WarmEngine};
 use crate::{Backend, Settings, chains};
@@ -34,19 +34,19 @@ const DRAIN_DELAY: &str = "600ms";
 
 /// A scorer, or a standalone.
 pub(crate) struct Scorer {
-    pub(crate) member: ProcessUnderTest,
+    pub(crate) member: Member,
     pub(crate) grpc: u16,
 }
 
-pub(crate) struct SystemUnderTest {
+pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) bed: Testbed,
-    pub(crate) links: FaultInjectingNetwork,
+    pub(crate) links: Links,
     /// The Raft nodes, or the one Redis server.
     pub(crate) nodes: Vec<StoreNode>,
     /// Redis under Sentinel or as a Redis Cluster, the first master first.
     pub(crate) redis: Vec<RedisProcess>,
-    pub(crate) ingestors: Vec<ProcessUnderTest>,
+    pub(crate) ingestors: Vec<Member>,
     pub(crate) scorers: Vec<Scorer>,
     /// Set if the store's port is under TLS.
     pub(crate) certificates: Option<Certificates>,
@@ -58,7 +58,7 @@ pub(crate) struct SystemUnderTest {
     _disk: Option<Tmpfs>,
 }
 
-impl SystemUnderTest {
+impl Cluster {
     /// Nothing is started yet.
     pub(crate) async fn prepare(
         settings: &Settings,
@@ -66,7 +66,7 @@ impl SystemUnderTest {
         fleet: &Fleet,
         warm: Ports,
     ) -> Result<Self> {
-        let links = FaultInjectingNetwork::default();
+        let links = Links::default();
         let mut cluster = Self {
             settings: settings.clone(),
             bed: testbed(settings, dir),
@@ -135,19 +135,19 @@ impl SystemUnderTest {
     }
 
     /// Ingestors and scorers.
-    fn roles(&mut self) -> impl Iterator<Item = &mut ProcessUnderTest> {
+    fn roles(&mut self) -> impl Iterator<Item = &mut Member> {
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
         self.ingestors.iter_mut().chain(scorers)
     }
 
-    pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut ProcessUnderTest> {
+    pub(crate) fn members(&mut self) -> impl Iterator<Item = &mut Member> {
         let nodes = self.nodes.iter_mut().map(|node| &mut node.member);
         let scorers = self.scorers.iter_mut().map(|scorer| &mut scorer.member);
         let nodes = nodes.chain(self.redis.iter_mut().map(|process| &mut process.member));
         nodes.chain(self.ingestors.iter_mut()).chain(scorers)
     }
 
-    pub(crate) fn member(&mut self, who: NetworkParty) -> Result<&mut ProcessUnderTest> {
+    pub(crate) fn member(&mut self, who: NetworkParty) -> Result<&mut Member> {
         let found = self.members().find(|member| member.who == who);
         found.with_context(|| format!("no {who}"))
     }
@@ -205,8 +205,7 @@ impl SystemUnderTest {
             if self.settings.injects(Scenario::StoreFull) {
                 ingestor.set_address(Port::Events, loopback(free_port().await?));
             }
-            let member =
-                ProcessUnderTest::new(NetworkParty::Ingestor(index), ingestor, &self.links);
+            let member = Member::new(NetworkParty::Ingestor(index), ingestor, &self.links);
             self.ingestors.push(member);
         }
 
@@ -270,7 +269,7 @@ impl SystemUnderTest {
         server.set(json!({"models": Vec::from_iter(models.into_iter().map(with_source))}));
 
         let grpc = server.address(Port::Grpc).port();
-        let member = ProcessUnderTest::new(
+        let member = Member::new(
             NetworkParty::Scorer(self.scorers.len()),
             server,
             &self.links,

@@ -16,7 +16,7 @@ use crate::chains;
 use crate::client::{Client, matched};
 use crate::fleet::{self, ENGINES, POPULATION, UNIQUE_PROMPTS, anchor, unique};
 use crate::warm::WarmEngine;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 const ORACLE: &str = "I2/I7 oracle";
 
@@ -33,7 +33,7 @@ struct ExpectedCache {
 ///
 /// Equal totals do not prove that it has: an ended incarnation may have had as many messages and
 /// blocks as the new one. So the prompts are compared again too.
-pub(crate) async fn compare(world: &ChaosTestbed, name: &str, mut client: Client) {
+pub(crate) async fn compare(world: &World, name: &str, mut client: Client) {
     let (findings, limit) = (&world.findings, world.cluster.settings.settle_limit);
     let (truths, exact) = (truths(world).await, !findings.is_history_lost());
     let mut differences = Vec::new();
@@ -58,7 +58,7 @@ pub(crate) async fn compare(world: &ChaosTestbed, name: &str, mut client: Client
     }
 }
 
-async fn truths(world: &ChaosTestbed) -> Vec<ExpectedCache> {
+async fn truths(world: &World) -> Vec<ExpectedCache> {
     let mut truths = Vec::new();
     for number in 0..world.fleet.size() {
         let engine = world.fleet.engine(number).await;
@@ -130,7 +130,7 @@ fn compare_endpoint(truth: &ExpectedCache, endpoint: &EndpointInfo, exact: bool)
 
 /// Compares every known prompt with every engine, and looks for every acknowledged chain.
 async fn compare_prompts(
-    world: &ChaosTestbed,
+    world: &World,
     client: &mut Client,
     mut differs: impl FnMut(String),
 ) -> Result<(), Status> {

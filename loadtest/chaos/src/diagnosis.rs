@@ -13,12 +13,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::Backend;
 use crate::client::Client;
-use crate::cluster::{Scorer, SystemUnderTest};
+use crate::cluster::{Cluster, Scorer};
 use crate::doctor::{Doctor, Finding};
 use crate::links::NetworkParty;
-use crate::member::ProcessUnderTest;
+use crate::member::Member;
 use crate::scenario::Scenario;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 const RULE: &str = "diagnosis";
 
@@ -49,7 +49,7 @@ impl Cause {
     }
 
     /// A finding in `part` that has the name of this process.
-    pub(crate) fn process(part: &'static str, process: &ProcessUnderTest) -> Self {
+    pub(crate) fn process(part: &'static str, process: &Member) -> Self {
         // A process is named by its host and its HTTP port.
         let port = process.server.address(Port::Http).port();
         Self {
@@ -69,7 +69,7 @@ impl Cause {
     }
 
     /// Nodes that run report their lost majority. Otherwise only the scorers can tell.
-    pub(crate) fn whole_store(cluster: &SystemUnderTest) -> Self {
+    pub(crate) fn whole_store(cluster: &Cluster) -> Self {
         let nodes = cluster.nodes.iter();
         let reporting = nodes.filter(|_| cluster.settings.backend == Backend::Raft);
         let vanished = reporting.map(|node| Self::process("processes", &node.member));
@@ -101,7 +101,7 @@ impl fmt::Display for Cause {
     }
 }
 
-impl ChaosTestbed {
+impl World {
     pub(crate) fn diagnoses_faults(&self) -> bool {
         self.cluster.settings.diagnoses_faults()
     }

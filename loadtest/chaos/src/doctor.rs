@@ -10,12 +10,12 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::cluster::{Scorer, SystemUnderTest};
+use crate::cluster::{Cluster, Scorer};
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Doctor<'a> {
-    pub(crate) cluster: &'a SystemUnderTest,
+    pub(crate) cluster: &'a Cluster,
     pub(crate) scorer: &'a Scorer,
 }
 

@@ -46,7 +46,7 @@ impl std::fmt::Display for NetworkParty {
 
 /// Clones share the same network.
 #[derive(Clone, Default)]
-pub(crate) struct FaultInjectingNetwork {
+pub(crate) struct Links {
     inner: Arc<Mutex<NetworkState>>,
 }
 
@@ -74,7 +74,7 @@ struct Connection {
     quality: watch::Sender<LinkQuality>,
 }
 
-impl FaultInjectingNetwork {
+impl Links {
     pub(crate) fn started(&self, process: u32, who: NetworkParty) {
         let running = &mut self.inner.lock().running;
         running.retain(|_, earlier| *earlier != who);

@@ -8,23 +8,23 @@ use anyhow::{Context, Result};
 use loadtest_testbed::{Cgroup, Server, Signal};
 use tokio::time::Instant;
 
-use crate::links::{FaultInjectingNetwork, NetworkParty};
+use crate::links::{Links, NetworkParty};
 use crate::uptime::ProcessUptimeTracker;
 
 /// Names the file from which libfaketime reads a process's clock offset.
 pub(crate) const CLOCK_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
-pub(crate) struct ProcessUnderTest {
+pub(crate) struct Member {
     pub(crate) who: NetworkParty,
     pub(crate) server: Server,
     /// Counts the starts, so that checkers can tell one process from the next.
     pub(crate) starts: Arc<AtomicU64>,
     pub(crate) uptime: ProcessUptimeTracker,
-    links: FaultInjectingNetwork,
+    links: Links,
 }
 
-impl ProcessUnderTest {
-    pub(crate) fn new(who: NetworkParty, server: Server, links: &FaultInjectingNetwork) -> Self {
+impl Member {
+    pub(crate) fn new(who: NetworkParty, server: Server, links: &Links) -> Self {
         Self {
             who,
             server,

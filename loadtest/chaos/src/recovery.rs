@@ -7,12 +7,12 @@ use anyhow::{Context, Result, ensure};
 use loadtest_testbed::{Server, retry};
 
 use crate::client::Client;
-use crate::cluster::SystemUnderTest;
+use crate::cluster::Cluster;
 use crate::scheduler::{route_to_best, score};
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// The error names the first process that has not recovered.
-pub(crate) async fn wait(world: &mut ChaosTestbed) -> Result<()> {
+pub(crate) async fn wait(world: &mut World) -> Result<()> {
     for member in world.cluster.members() {
         member.ready().await?;
     }
@@ -32,7 +32,7 @@ pub(crate) async fn wait(world: &mut ChaosTestbed) -> Result<()> {
     Ok(())
 }
 
-async fn wait_for_writes(cluster: &SystemUnderTest, appends_before: Vec<f64>) -> Result<()> {
+async fn wait_for_writes(cluster: &Cluster, appends_before: Vec<f64>) -> Result<()> {
     let limit = cluster.settings.settle_limit;
 
     // Ingestors renew their leases, so they append even if the engines are idle.

@@ -24,7 +24,7 @@ use rand::{Rng, SeedableRng};
 
 pub(crate) use self::large_engine::MODEL as LARGE_MODEL;
 pub(crate) use self::lasting::{CUT_OFF_ENGINE, LastingFault};
-use crate::world::ChaosTestbed;
+use crate::world::World;
 use crate::{Backend, fleet};
 
 const SHORTAGE_RULE: &str = "I28 shortage";
@@ -208,7 +208,7 @@ impl Scenario {
     }
 
     /// Injects the faults, heals, and compares. After a diagnosed fault, all findings must end.
-    pub(crate) async fn run(self, world: &mut ChaosTestbed, seed: u64) -> Result<()> {
+    pub(crate) async fn run(self, world: &mut World, seed: u64) -> Result<()> {
         let dice = &mut ScenarioRng::new(seed);
         world.step("work");
         world.resume();
@@ -231,7 +231,7 @@ impl Scenario {
         Ok(())
     }
 
-    async fn inject(self, world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+    async fn inject(self, world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
         match self {
             Self::LeaderKill => nodes::leader_kill(world, dice).await?,
             Self::PowerLoss => nodes::power_loss(world, dice).await?,

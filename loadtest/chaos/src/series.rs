@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::cluster::{Tmpfs, slow_disk};
 use crate::findings::{FindingsRecorder, RunRecord};
 use crate::scenario::Scenario;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 use crate::{Settings, name};
 
 /// Runs that share one set of processes, where the scenario allows it.
@@ -54,7 +54,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<bool> {
     'series: for first in (settings.seed..end).step_by(per_world) {
         let dir = tempfile::tempdir().context("a folder for the processes")?;
         let findings = FindingsRecorder::new(settings.verbose);
-        let mut world = ChaosTestbed::start(settings, dir.path(), first, &findings).await;
+        let mut world = World::start(settings, dir.path(), first, &findings).await;
         for seed in (first..end).take(per_world) {
             match &mut world {
                 Ok(world) => run_one(settings, world, seed).await,
@@ -74,7 +74,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<bool> {
 }
 
 /// An error or a timeout is a violation.
-async fn run_one(settings: &Settings, world: &mut ChaosTestbed, seed: u64) {
+async fn run_one(settings: &Settings, world: &mut World, seed: u64) {
     let limit = settings.settle_limit * 4;
     match timeout(limit, Box::pin(settings.scenario.run(world, seed))).await {
         Ok(Ok(())) => {}

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::chains::PublisherChainRecords;
 use crate::checker::ScorerInvariantChecker;
 use crate::client::Client;
-use crate::cluster::SystemUnderTest;
+use crate::cluster::Cluster;
 use crate::compare::compare;
 use crate::findings::FindingsRecorder;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
@@ -25,16 +25,16 @@ use crate::scenario::Scenario;
 use crate::scheduler::{self, SchedulerClient};
 use crate::second_name::{self, ComparedScorer};
 use crate::warm::WarmEngine;
-use crate::writer::{ChainAppender, SharedAckTracker};
+use crate::writer::{ChainWriter, SharedAckTracker};
 use crate::{Backend, Settings, recovery};
 
 /// Concurrent writers, each with a publisher of its own.
 const WRITERS: u32 = 4;
 
-pub(crate) struct ChaosTestbed {
+pub(crate) struct World {
     /// Comes first, so that the callers are dropped before the processes.
     tasks: JoinSet<()>,
-    pub(crate) cluster: SystemUnderTest,
+    pub(crate) cluster: Cluster,
     pub(crate) fleet: Fleet,
     pub(crate) findings: FindingsRecorder,
     pub(crate) last_ack: SharedAckTracker,
@@ -47,7 +47,7 @@ pub(crate) struct ChaosTestbed {
     in_flight: Arc<RwLock<()>>,
 }
 
-impl ChaosTestbed {
+impl World {
     /// On return all processes are ready and the load is paused.
     pub(crate) async fn start(
         settings: &Settings,
@@ -57,7 +57,7 @@ impl ChaosTestbed {
     ) -> Result<Self> {
         let fleet = Fleet::start(seed, settings, findings).await?;
         let mut warm = WarmEngine::start(seed, settings).await?;
-        let mut cluster = SystemUnderTest::prepare(settings, dir, &fleet, warm.ports).await?;
+        let mut cluster = Cluster::prepare(settings, dir, &fleet, warm.ports).await?;
         cluster.start().await?;
         for scorer in &cluster.scorers {
             warm.scorers.push(Client::new(scorer.grpc)?);
@@ -110,7 +110,7 @@ impl ChaosTestbed {
         for publisher in 0..WRITERS {
             let chains = PublisherChainRecords::new(publisher);
             self.chains.push(chains.clone());
-            let writer = ChainAppender {
+            let writer = ChainWriter {
                 chains,
                 addresses: self.cluster.addresses(),
                 certificates: self.cluster.certificates.clone(),

@@ -88,7 +88,7 @@ impl SharedAckTracker {
 }
 
 /// Writes one publisher's chains.
-pub(crate) struct ChainAppender {
+pub(crate) struct ChainWriter {
     pub(crate) chains: PublisherChainRecords,
     /// `host:port` of every node.
     pub(crate) addresses: Vec<String>,
@@ -110,7 +110,7 @@ struct Connections {
     round_robin: usize,
 }
 
-impl ChainAppender {
+impl ChainWriter {
     /// Writes until aborted.
     pub(crate) async fn run(mut self) {
         let mut connections = Connections::default();

@@ -9,7 +9,7 @@ use simulator::publisher::{Publisher, PublisherConfig};
 use simulator::{EventsEndpoint, unix_time};
 
 use crate::cache::Cache;
-use crate::feed::LosslessPublisher;
+use crate::feed::Feed;
 use crate::payload::payload;
 use crate::prompts::Prompt;
 
@@ -22,7 +22,7 @@ pub struct Ports {
 }
 
 enum EventOutput {
-    Connected(LosslessPublisher),
+    Connected(Feed),
     Bound(Box<Publisher>),
 }
 
@@ -47,7 +47,7 @@ impl Engine {
         model: &str,
         capacity: usize,
     ) -> Result<Self> {
-        let feed = LosslessPublisher::connect(subscriber, number, model).await?;
+        let feed = Feed::connect(subscriber, number, model).await?;
         Ok(Self::new(EventOutput::Connected(feed), number, capacity))
     }
 

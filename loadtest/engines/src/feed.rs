@@ -12,21 +12,21 @@ use crate::engine::Engine;
 
 /// A publisher that connects to one subscriber and blocks under back-pressure. It has no replay
 /// socket.
-pub struct LosslessPublisher {
+pub struct Feed {
     /// `ip:port`, as requests would be routed to it.
     pub address: String,
     /// The sequence of the next message.
     pub sequence: u64,
     topic: String,
-    connection: LosslessConnection,
+    connection: FeedConnection,
 }
 
-impl LosslessPublisher {
-    /// See [`LosslessConnection::open`].
+impl Feed {
+    /// See [`FeedConnection::open`].
     pub async fn connect(subscriber: &str, number: usize, model: &str) -> Result<Self> {
         let address = Engine::address_of(number);
         Ok(Self {
-            connection: LosslessConnection::open(subscriber).await?,
+            connection: FeedConnection::open(subscriber).await?,
             topic: Self::topic(&address, model),
             address,
             sequence: 0,
@@ -45,12 +45,12 @@ impl LosslessPublisher {
 }
 
 /// A connection that can carry the messages of several publishers, and several in one write.
-pub struct LosslessConnection {
+pub struct FeedConnection {
     stream: TcpStream,
     queued: BytesMut,
 }
 
-impl LosslessConnection {
+impl FeedConnection {
     /// Connects to a subscriber that binds, and waits for its subscription.
     pub async fn open(subscriber: &str) -> Result<Self> {
         let stream = subscribed(subscriber).await;

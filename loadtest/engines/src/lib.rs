@@ -16,7 +16,7 @@ mod proxy;
 
 pub use cache::Cache;
 pub use engine::{Engine, Ports};
-pub use feed::{LosslessConnection, LosslessPublisher};
+pub use feed::{Feed, FeedConnection};
 pub use payload::{payload, stamp};
 pub use prompts::{BLOCK_SIZE, Population, Prompt, local_hashes};
 pub use proxy::{LinkQuality, Proxy};

@@ -15,4 +15,4 @@ pub use listing::{
     PoolListing,
 };
 pub use metrics::register_metrics;
-pub use pool::{EngineActionRequest, PoolAdmin};
+pub use pool::{Administration, PoolAdmin};

@@ -17,7 +17,7 @@ use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines, PoolSnapshot};
 
-pub use self::administer::EngineActionRequest;
+pub use self::administer::Administration;
 use self::administer::administer;
 use crate::drains::DrainFollower;
 use crate::listing::{

@@ -6,7 +6,7 @@ mod occupancy;
 use std::iter::Sum;
 use std::ops::AddAssign;
 
-use self::occupancy::OccupiedEngines;
+use self::occupancy::Occupancy;
 use crate::cost::mean;
 use crate::load::Load;
 use crate::policy::Policy;
@@ -58,7 +58,7 @@ pub struct EngineGroupDemand {
     token_seconds: f64,
     is_speed_measured: bool,
     ranks: f64,
-    occupancy: OccupiedEngines,
+    occupancy: Occupancy,
     pub(crate) waiting: f64,
 }
 
@@ -127,7 +127,7 @@ impl EngineGroupDemand {
                 .iter()
                 .map(|member| f64::from(member.ranks.max(1)))
                 .sum(),
-            occupancy: OccupiedEngines::of(policy, members),
+            occupancy: Occupancy::of(policy, members),
             waiting: loads().map(|load| f64::from(load.waiting)).sum(),
         }
     }

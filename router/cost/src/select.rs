@@ -6,7 +6,7 @@ mod wait_limit;
 
 use std::time::Duration;
 
-use self::ranking::{CheapestCandidates, RankedCandidate};
+use self::ranking::{RankedCandidate, Ranking};
 pub use self::wait_limit::WaitLimit;
 use crate::candidate::Candidate;
 use crate::cost::{Cost, RequestCostModel, mean, peer};
@@ -144,7 +144,7 @@ fn cheapest(
 ) -> Vec<usize> {
     let near_tie = model.seconds(model.near_tie_tokens());
 
-    let mut ranking = CheapestCandidates::new(count, costs.len());
+    let mut ranking = Ranking::new(count, costs.len());
     for (index, cost) in costs.iter().enumerate() {
         let drawn = jitter.of(index);
         ranking.offer(RankedCandidate {

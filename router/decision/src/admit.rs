@@ -36,7 +36,7 @@ use arc_swap::{ArcSwap, Guard};
 use router_cost::ConversationToAdmit;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PoolSnapshot, PromptProfile};
-use router_openai::{BodyDecoder, ModelAndConnectionFields, Refused};
+use router_openai::{BodyDecoder, Refused, SteeringFields};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -54,13 +54,13 @@ use crate::{
 };
 
 pub(crate) use queue::FullCacheAction;
-pub(crate) use supply::{EligibleCaches, EngineCapacitySource, FreeCapacity, ModelAvailability};
+pub(crate) use supply::{EligibleCaches, FreeCapacity, ModelAvailability, Supply};
 pub use waiting::QueuedModel;
 pub(crate) use waiting::WaitingCounts;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,
-    supply: Arc<dyn EngineCapacitySource>,
+    supply: Arc<dyn Supply>,
     decoder: BodyDecoder,
     queue: Arc<Queue>,
     refuses_connecting_fields: bool,
@@ -110,7 +110,7 @@ impl Admitter {
     pub(crate) fn new(
         settings: &PickerSettings,
         engines: &Arc<Engines>,
-        supply: Arc<dyn EngineCapacitySource>,
+        supply: Arc<dyn Supply>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
@@ -369,8 +369,7 @@ impl Admitter {
             && let Some(body) = &route.body
         {
             // The box keeps this rare future from enlarging that of every request.
-            let reading =
-                ModelAndConnectionFields::read(&self.decoder, &route.headers, body, route.deadline);
+            let reading = SteeringFields::read(&self.decoder, &route.headers, body, route.deadline);
             Box::pin(reading).await?.refuse_connecting()?;
         }
         Ok(())

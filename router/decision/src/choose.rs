@@ -28,7 +28,7 @@ use router_cost::{ConversationToAdmit, Policy, WaitLimit};
 use router_monitor::{Engine, Path};
 use router_openai::{RESERVE, Refused, RefusedKind};
 
-use self::comparison::CandidateComparer;
+use self::comparison::Comparison;
 use self::prefill::DisaggregatedPrefillRules;
 use crate::admit::AdmittedRequest;
 use crate::filter::EligibleEngines;
@@ -101,7 +101,7 @@ impl Chooser {
         matched: &ScoredPromptWithEngines,
     ) -> Result<Choice, Refused> {
         let eligible = &matched.eligible;
-        let comparison = CandidateComparer::new(self, request, matched);
+        let comparison = Comparison::new(self, request, matched);
         let priority = request.shedding_priority();
 
         if request.route.headers.prefers(RESERVE) {
@@ -159,11 +159,7 @@ impl Choice {
 }
 
 /// Tells llm-d's coordinator which endpoint would compute the prompt. It sends the request itself.
-fn reserve(
-    comparison: &CandidateComparer<'_>,
-    eligible: &EligibleEngines,
-    priority: i32,
-) -> Refused {
+fn reserve(comparison: &Comparison<'_>, eligible: &EligibleEngines, priority: i32) -> Refused {
     let engines = if eligible.prefill.is_empty() {
         &eligible.decode
     } else {

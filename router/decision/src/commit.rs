@@ -20,7 +20,7 @@ use router_cost::Policy;
 use router_monitor::{Engine, ExpectedTransfer, TransferKind};
 use router_openai::{RefusedKind, truncated};
 
-use self::engine_request::{ForwardingEditRules, ForwardingEdits};
+use self::engine_request::{EngineRequestEdits, EngineRequestRules};
 use self::routes::RouteRecorder;
 use crate::admit::AdmittedRequest;
 use crate::choose::{Assignment, Choice};
@@ -31,8 +31,8 @@ use crate::memory::in_flight::InFlightTracker;
 use crate::prefix::{ScoredPrompt, ScoredPromptWithEngines};
 use crate::scorer_client::DecisionReport;
 use crate::{
-    DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PeerForwardingParameters,
-    PickerSettings, Prefill, Routed, Scorers, stable_hash,
+    ClusterHop, DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PickerSettings,
+    Prefill, Routed, Scorers, stable_hash,
 };
 
 pub(crate) use report::RefusedRequestSummary;
@@ -43,7 +43,7 @@ pub(crate) struct Committer {
     in_flight: Arc<InFlightTracker>,
     stats: Arc<DecisionStats>,
     routes: RouteRecorder,
-    engine_request: ForwardingEditRules,
+    engine_request: EngineRequestRules,
     policy: Policy,
     /// The front end sends the request to the prefill engine itself.
     transfers_kv: bool,
@@ -71,7 +71,7 @@ impl Committer {
             in_flight: Arc::clone(&memory.in_flight),
             stats: Arc::clone(stats),
             routes: RouteRecorder::new(settings, scorers, stats),
-            engine_request: ForwardingEditRules::new(settings),
+            engine_request: EngineRequestRules::new(settings),
             policy: settings.policy,
             transfers_kv: settings.transfers_kv,
         }
@@ -261,7 +261,7 @@ fn expected_fetch(source: &P2pSource, reader: &Arc<Engine>) -> ExpectedTransfer 
 
 fn transfers(
     request: &AdmittedRequest<'_>,
-    changes: &ForwardingEdits,
+    changes: &EngineRequestEdits,
     source: Option<P2pSource>,
     prefill: Option<Prefill>,
     prompt: Option<PrefillPrompt>,
@@ -286,7 +286,7 @@ fn cluster_hop(
     request: &AdmittedRequest<'_>,
     eligible: &EligibleEngines,
     chosen: &Assignment,
-) -> PeerForwardingParameters {
+) -> ClusterHop {
     // Any healthy engine of this cluster will do if the peer is lost. The hash spreads the requests.
     let mut local_fallback = None;
     if chosen.engine().peer().is_some() {
@@ -299,7 +299,7 @@ fn cluster_hop(
             .cloned();
     }
 
-    PeerForwardingParameters {
+    ClusterHop {
         tenant: request.route.tenant(),
         is_limited: request.is_limited(),
         priority: request.parsed.model.priority,

@@ -12,11 +12,9 @@ use bytes::Bytes;
 use router_monitor::PickerSideClusterLoad;
 use router_openai::{Refused, RefusedKind};
 
-use crate::{
-    EngineCrashingRequestTracker, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError,
-};
+use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
 
-pub use cluster_hop::{LIMITED_HEADER, PeerForwardingParameters};
+pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
 pub(crate) use routed::host_of;
 pub use routed::{
     KvTransferPlan, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
@@ -59,7 +57,7 @@ pub trait Decide: Send + Sync + 'static {
     }
 
     /// For a front end that makes a request's attempts itself.
-    fn fatal_requests(&self) -> Option<&Arc<EngineCrashingRequestTracker>> {
+    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
         None
     }
 

@@ -22,11 +22,11 @@ use crate::commit::{Committer, RefusedRequestSummary, Requester};
 use crate::filter::Filter;
 use crate::live::{self, Backlogs, LiveViewTaskDependencies, OtherPickerQueryClient};
 use crate::memory::{PickerMemory, Placement, saved_prompts};
-use crate::needs::{ModelScalingSignal, ScalingSignalCalculator};
+use crate::needs::{ModelNeed, Needs};
 use crate::prefix::{PrefixMatcher, ScoredPromptWithEngines};
 use crate::{
-    Decide, DecisionStats, EngineConversationTotals, EngineCrashingRequestTracker, KnownClient,
-    PickerSettings, QueuedModel, RouteRequest, Routed, ScoreError, Scorers,
+    Decide, DecisionStats, EngineConversationTotals, FatalRequests, KnownClient, PickerSettings,
+    QueuedModel, RouteRequest, Routed, ScoreError, Scorers,
 };
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -253,8 +253,8 @@ impl Decider {
 
     /// What the traffic of all pickers asks of the engines, by pool, model and role.
     #[must_use]
-    pub fn needs(&self) -> Vec<ModelScalingSignal> {
-        let needs = ScalingSignalCalculator {
+    pub fn needs(&self) -> Vec<ModelNeed> {
+        let needs = Needs {
             filter: &self.filter,
             backlogs: &self.backlogs,
             expects_prefill: self.settings.transfers_kv || self.settings.always_prefill,
@@ -387,7 +387,7 @@ impl Decide for Decider {
         }
     }
 
-    fn fatal_requests(&self) -> Option<&Arc<EngineCrashingRequestTracker>> {
+    fn fatal_requests(&self) -> Option<&Arc<FatalRequests>> {
         Some(&self.memory.fatal)
     }
 

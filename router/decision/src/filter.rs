@@ -30,9 +30,7 @@ use self::clusters::ClusterFilter;
 use self::eligible_set::{EligibleSet, EligibleSets};
 use self::p2p_sources::DrainedP2pSourceFilter;
 use crate::PickerSettings;
-use crate::admit::{
-    AdmittedRequest, EligibleCaches, EngineCapacitySource, FreeCapacity, ModelAvailability,
-};
+use crate::admit::{AdmittedRequest, EligibleCaches, FreeCapacity, ModelAvailability, Supply};
 use crate::memory::PickerMemory;
 use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_away, no_endpoint};
@@ -120,7 +118,7 @@ impl Filter {
     }
 }
 
-impl EngineCapacitySource for Filter {
+impl Supply for Filter {
     fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> FreeCapacity {
         let snapshot = self.engines.of_pool(requirements.pool);
         let counter = CapacityCounter {

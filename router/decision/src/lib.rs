@@ -52,8 +52,8 @@ mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, PeerForwardingParameters,
-    RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
+    ClusterHop, Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER,
+    RANK_HEADERS, Routed, SOURCE_HEADER,
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
@@ -64,8 +64,8 @@ pub use lifecycle::{
 };
 pub use live::OtherPickerQueryClient;
 pub use memory::body_hash::BodyHash;
-pub use memory::fatal::{AllowedAttempt, EngineCrashingRequestTracker};
-pub use needs::{ModelScalingSignal, Role};
+pub use memory::fatal::{AllowedAttempt, FatalRequests};
+pub use needs::{ModelNeed, Role};
 pub use refusals::{model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
@@ -75,7 +75,7 @@ pub use request::{
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{
-    ExtProcSettings, FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, StrategyKind,
+    FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
 pub use stats::{
     DecisionMode, DecisionStats, FallbackReason, ModelStats, ObjectiveOutcome, PredictionStats,

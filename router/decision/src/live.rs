@@ -46,7 +46,7 @@ use self::connector_probes::ConnectorProbesTopic;
 use self::multimodal::MultimodalTopic;
 use self::requests::RequestsTopic;
 use self::samples::SamplesTopic;
-use crate::memory::fatal::EngineCrashingRequestTracker;
+use crate::memory::fatal::FatalRequests;
 use crate::memory::in_flight::InFlightTracker;
 use crate::memory::multimodal::MultimodalItemLocations;
 use crate::memory::prefixes::PrefixMemory;
@@ -65,7 +65,7 @@ pub(crate) struct LiveViewTaskDependencies<'a> {
     pub(crate) in_flight: &'a Arc<InFlightTracker>,
     pub(crate) prefixes: &'a Arc<PrefixMemory>,
     pub(crate) multimodal: &'a Arc<MultimodalItemLocations>,
-    pub(crate) fatal: &'a Arc<EngineCrashingRequestTracker>,
+    pub(crate) fatal: &'a Arc<FatalRequests>,
     /// Those of flow control and of admission by cache.
     pub(crate) queues: Vec<Box<dyn LiveViewTopic>>,
     pub(crate) backlogs: &'a Backlogs,

@@ -20,7 +20,7 @@ use quick_cache::unsync::Cache;
 use router_cost::AdapterId;
 use router_monitor::EngineId;
 
-use self::fatal::EngineCrashingRequestTracker;
+use self::fatal::FatalRequests;
 use self::in_flight::InFlightTracker;
 use self::multimodal::MultimodalItemLocations;
 use self::prefixes::PrefixMemory;
@@ -38,7 +38,7 @@ pub(crate) struct PickerMemory {
     pub(crate) prefixes: Arc<PrefixMemory>,
     pub(crate) adapter_users: RecentAdapterEngines,
     pub(crate) multimodal: Arc<MultimodalItemLocations>,
-    pub(crate) fatal: Arc<EngineCrashingRequestTracker>,
+    pub(crate) fatal: Arc<FatalRequests>,
     picks: AtomicU64,
 }
 
@@ -49,7 +49,7 @@ impl PickerMemory {
             prefixes: PrefixMemory::new(settings.speculation),
             adapter_users: RecentAdapterEngines(Mutex::new(Cache::new(ADAPTERS_MAX))),
             multimodal: MultimodalItemLocations::new(Arc::clone(notifier)),
-            fatal: EngineCrashingRequestTracker::new(Arc::clone(notifier)),
+            fatal: FatalRequests::new(Arc::clone(notifier)),
             picks: AtomicU64::new(0),
         }
     }

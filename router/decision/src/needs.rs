@@ -26,7 +26,7 @@ pub enum Role {
 
 /// What the traffic asks of the engines of one model and role in one pool.
 #[derive(Debug, Clone)]
-pub struct ModelScalingSignal {
+pub struct ModelNeed {
     pub pool: String,
     /// A base model; empty for engines that list none.
     pub model: String,
@@ -46,7 +46,7 @@ impl Role {
     }
 }
 
-impl ModelScalingSignal {
+impl ModelNeed {
     #[must_use]
     pub fn engines_needed(&self) -> f64 {
         self.demand.engines_needed(self.backlog)
@@ -67,15 +67,15 @@ impl ModelScalingSignal {
 type Groups = BTreeMap<String, Vec<Arc<Engine>>>;
 
 /// What the needs are computed from.
-pub(crate) struct ScalingSignalCalculator<'a> {
+pub(crate) struct Needs<'a> {
     pub(crate) filter: &'a Filter,
     pub(crate) backlogs: &'a Backlogs,
     /// The settings provide for prefill engines, so that role has a need even without any.
     pub(crate) expects_prefill: bool,
 }
 
-impl ScalingSignalCalculator<'_> {
-    pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelScalingSignal> {
+impl Needs<'_> {
+    pub(crate) fn of_all_pools(&self, snapshot: &Arc<PoolSnapshot>) -> Vec<ModelNeed> {
         // A picker that has yet to read its pool must not say that no engine is needed.
         if !snapshot.view.synced {
             return Vec::new();
@@ -108,7 +108,7 @@ impl ScalingSignalCalculator<'_> {
         pool: &PoolSnapshot,
         decode: &Groups,
         waiting: &BTreeMap<String, PickerBacklog>,
-    ) -> Vec<ModelScalingSignal> {
+    ) -> Vec<ModelNeed> {
         let mut backlogs = BTreeMap::<&str, PickerBacklog>::new();
         for (name, backlog) in waiting {
             for model in self.models_serving(name, decode) {
@@ -122,7 +122,7 @@ impl ScalingSignalCalculator<'_> {
         let mut needs = Vec::new();
         for (model, engines) in decode {
             let mut add = |role, demand| {
-                needs.push(ModelScalingSignal {
+                needs.push(ModelNeed {
                     pool: pool.view.pool.clone(),
                     model: model.clone(),
                     role,

@@ -34,7 +34,7 @@ use crate::memory::PickerMemory;
 use crate::request::BodyParseDepth;
 use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
 
-pub(crate) use holdings::ScoresByEndpoint;
+pub(crate) use holdings::Holdings;
 pub(crate) use scored::ScoredPrompt;
 
 /// Engines announce their first blocks after their first requests. If this many have brought no

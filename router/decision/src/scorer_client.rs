@@ -38,7 +38,7 @@ use tokio_util::task::TaskTracker;
 use crate::{FallbackReason, PickerSettings, ScorerStats};
 
 use call::Call;
-use hedging::{HedgeRateLimiter, LatencyByPromptSize};
+use hedging::{Hedging, LatencyByPromptSize};
 use node::ScorerNode;
 use pool::ScorerPool;
 use recorder::QueuedRouteRecord;
@@ -63,7 +63,7 @@ pub struct Scorers {
 struct ScorerClient {
     pool: ScorerPool,
     member: Arc<LiveViewMember>,
-    hedging: HedgeRateLimiter,
+    hedging: Hedging,
     latency: LatencyByPromptSize,
     in_flight: Semaphore,
     in_flight_max: usize,
@@ -113,7 +113,7 @@ impl Scorers {
         let shared = Arc::new(ScorerClient {
             pool,
             member: Arc::new(member),
-            hedging: HedgeRateLimiter::new(settings.hedge_share),
+            hedging: Hedging::new(settings.hedge_share),
             latency: LatencyByPromptSize::default(),
             in_flight: Semaphore::new(settings.serve.streams_max),
             in_flight_max: settings.serve.streams_max,

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use fetch::FetchSettings;
 pub use flow_control::FlowControlSettings;
-pub use serve::ExtProcSettings;
+pub use serve::ServeSettings;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -148,7 +148,7 @@ pub struct PickerSettings {
     /// cannot identify. If unset, each engine's kind is detected.
     pub engine_kind: Option<EngineKind>,
     pub scrape: MonitorSettings,
-    pub serve: ExtProcSettings,
+    pub serve: ServeSettings,
     /// The front end sends the request to the prefill endpoint itself.
     #[serde(skip)]
     pub transfers_kv: bool,
@@ -251,7 +251,7 @@ impl Default for PickerSettings {
             policy: Policy::default(),
             engine_kind: None,
             scrape: MonitorSettings::default(),
-            serve: ExtProcSettings::default(),
+            serve: ServeSettings::default(),
             model_names: BTreeMap::new(),
             scorer_tls: ClientTlsPaths::default(),
             scorer_token_file: None,
@@ -445,8 +445,8 @@ impl PickerSettings {
     }
 
     /// The ext_proc server's settings. `drain_timeout` is how long open streams may take to end.
-    pub fn ext_proc(&self, drain_timeout: Duration) -> ExtProcSettings {
-        ExtProcSettings {
+    pub fn ext_proc(&self, drain_timeout: Duration) -> ServeSettings {
+        ServeSettings {
             destinations_max: self.choices,
             drain_delay: self.serve.drain_delay.min(drain_timeout),
             drain_timeout,

@@ -33,7 +33,7 @@ use health::Health;
 use limits::SharedStreamResources;
 use service::ExtProcService;
 
-pub use router_decision::ExtProcSettings as Settings;
+pub use router_decision::ServeSettings as Settings;
 pub use stats::StreamStats;
 
 /// Time for connections to close after the drain timeout.

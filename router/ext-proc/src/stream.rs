@@ -28,7 +28,7 @@ mod response;
 mod subset;
 
 use bytes::Bytes;
-use router_decision::{End, ExtProcSettings};
+use router_decision::{End, ServeSettings};
 use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 use crate::envoy::{BodyChunk, BodySendModes};
@@ -55,7 +55,7 @@ pub(crate) struct StreamSettings {
 }
 
 impl StreamSettings {
-    pub(crate) fn of(settings: &ExtProcSettings) -> Self {
+    pub(crate) fn of(settings: &ServeSettings) -> Self {
         Self {
             body_bytes_max: settings.body_bytes_max,
             destinations_max: settings.destinations_max,

@@ -24,7 +24,7 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, GatewayStats};
 use crate::admit::api_keys::{AdmittedKeyHandle, Keys, hash_of_sent_keys};
 use crate::admit::body::{BodyMemoryBudget, discard};
-use crate::admit::circles::{ForwardingLoopGuard, VIA_HEADER};
+use crate::admit::circles::{LoopGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
 use crate::admit::path::{Route, path_for_engine};
 use crate::admit::permits::ResizableSemaphore;
@@ -32,7 +32,7 @@ use crate::early_head::EarlyResponseHeadSlot;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::KeySamplePermits;
 use crate::own_answers::{self, refusal};
-use crate::reach::{REACHED_HEADER, ReachedEngineTally, forbid_retry};
+use crate::reach::{REACHED_HEADER, Reach, forbid_retry};
 use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{ProxiedBody, ResponseBody};
 use crate::respond::browsers::{CorsPolicyCache, relocate};
@@ -54,7 +54,7 @@ pub struct Gateway {
     /// For the requests of keys that may use only some models.
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: CorsPolicyCache,
-    circles: ForwardingLoopGuard,
+    circles: LoopGuard,
     pub(crate) requests: ResizableSemaphore,
     pub(crate) samples: KeySamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
@@ -106,7 +106,7 @@ impl Gateway {
             keys,
             bodies: BodyMemoryBudget::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: ResizableSemaphore::new(settings.requests_max),
-            circles: ForwardingLoopGuard::default(),
+            circles: LoopGuard::default(),
             samples: KeySamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
@@ -167,7 +167,7 @@ impl Gateway {
     ) -> Response<ResponseBody> {
         let is_from_peer = request.headers().contains_key(HOP_HEADER);
         let is_from_gateway = is_from_peer || request.headers().contains_key(VIA_HEADER);
-        let mut reach = ReachedEngineTally::default();
+        let mut reach = Reach::default();
         let mut response = self
             .answer_anyone(client, request, early_head, &mut reach)
             .await;
@@ -192,7 +192,7 @@ impl Gateway {
         client: SocketAddr,
         mut request: Request<Incoming>,
         early_head: EarlyResponseHeadSlot,
-        reach: &mut ReachedEngineTally,
+        reach: &mut Reach,
     ) -> Response<ResponseBody> {
         let upgrade = Upgrade::asked_for(&mut request);
         let (mut head, body) = request.into_parts();
@@ -301,7 +301,7 @@ impl Gateway {
         mut request: ClientRequest<'_>,
         client: SocketAddr,
         line: &mut AccessLine,
-        reach: &mut ReachedEngineTally,
+        reach: &mut Reach,
     ) -> Result<OwnOrEngineResponse, Refused> {
         if *request.route == Route::Health {
             return Ok(OwnOrEngineResponse::Own(self.health()));
@@ -328,7 +328,7 @@ impl Gateway {
         &self,
         request: ClientRequest<'_>,
         key: Option<&KeyAttributes>,
-        reach: &mut ReachedEngineTally,
+        reach: &mut Reach,
     ) -> Result<OwnOrEngineResponse, Refused> {
         let ClientRequest {
             mut head,

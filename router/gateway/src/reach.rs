@@ -22,7 +22,7 @@ const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
 /// The sum of a request's attempts, over all its decisions.
 #[derive(Default)]
-pub(crate) struct ReachedEngineTally {
+pub(crate) struct Reach {
     /// The engines that have received the request through this gateway.
     pub(crate) engines: usize,
     /// One of them has failed in a way that the request may have caused.

@@ -26,7 +26,7 @@ use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::reach::{ReachedEngineTally, forbids_retry};
+use crate::reach::{Reach, forbids_retry};
 use crate::request::{EngineRequest, RequestEdits};
 use crate::subset::{allows, unread_model};
 use connection::EngineError;
@@ -35,7 +35,7 @@ use retry_policy::{
     AttemptHealthVerdict, AttemptPath, AttemptPlan, AttemptReport, Destination, Failure, PathSide,
     REACHED_MAX, Refusal, ReplySummary, RequestRetryConstraints, RetryAction, RetryPolicy,
 };
-use suspects::SuspectedFailures;
+use suspects::Suspects;
 use upstream::EngineAnswer;
 
 /// Operators filter log lines by these names.
@@ -64,7 +64,7 @@ struct RetryingRequestSender<'a> {
     routed: Routed,
     changes: RequestEdits,
     retry_policy: RetryPolicy<Arc<Engine>>,
-    suspects: SuspectedFailures,
+    suspects: Suspects,
     /// The answer that the client gets unless a better one comes.
     kept: Option<EngineAnswer>,
     /// The engines that have answered that they cannot serve the model.
@@ -93,7 +93,7 @@ impl Gateway {
         &self,
         request: &EngineRequest,
         subset: &[EngineId],
-        reach: &mut ReachedEngineTally,
+        reach: &mut Reach,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         let route = request.for_decision(self.subset_of(subset), self.settings.decision_timeout);
         let arrived = route.arrived;
@@ -132,7 +132,7 @@ impl Gateway {
         request: &EngineRequest,
         subset: &[EngineId],
         mut routed: Routed,
-        reach: &mut ReachedEngineTally,
+        reach: &mut Reach,
     ) -> Result<(EngineAnswer, Routed), Refused> {
         if request.early_head.is_sent() {
             routed.observer.on(RequestEvent::StreamOpened);
@@ -217,7 +217,7 @@ impl<'a> RetryingRequestSender<'a> {
                 .and_then(KvTransferPlan::prefill_choices),
             routed,
             changes,
-            suspects: SuspectedFailures::default(),
+            suspects: Suspects::default(),
             kept: None,
             refusers: Vec::new(),
             has_planned_transfer: false,

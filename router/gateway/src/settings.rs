@@ -94,7 +94,7 @@ impl Default for GatewaySettings {
             files_max: usize::MAX,
             connect_timeout: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(30 * 60),
-            decision_timeout: router_decision::ExtProcSettings::default().decision_timeout,
+            decision_timeout: router_decision::ServeSettings::default().decision_timeout,
             cluster: String::new(),
             keep_alive_interval: Duration::from_secs(15),
             drain_delay: Duration::from_secs(5),

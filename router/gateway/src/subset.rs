@@ -8,7 +8,7 @@ pub(crate) mod stored;
 
 use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, PoolSnapshot};
-use router_openai::{ModelAndConnectionFields, Refused, RefusedKind, names_model, truncated};
+use router_openai::{Refused, RefusedKind, SteeringFields, names_model, truncated};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
@@ -147,7 +147,7 @@ impl Gateway {
     /// The models that the request names, if the key allows all of them. Empty if an engine may use
     /// its default model.
     ///
-    /// [`ModelAndConnectionFields`] finds every name that some engine may read. A reader that finds only one, such as
+    /// [`SteeringFields`] finds every name that some engine may read. A reader that finds only one, such as
     /// `BodyFields`, would let a client show one model to the gateway and another to the engine.
     async fn checked_model_names(
         &self,
@@ -157,8 +157,7 @@ impl Gateway {
         let headers = request.deciding_headers();
         let deadline = Instant::now() + self.settings.decision_timeout;
         let steering =
-            ModelAndConnectionFields::read(&self.decoder, &headers, &request.body, deadline)
-                .await?;
+            SteeringFields::read(&self.decoder, &headers, &request.body, deadline).await?;
 
         let mut names = steering.models;
         names.extend(models_beside_json(request).await);

@@ -9,8 +9,8 @@ mod own_load;
 mod peer;
 
 pub use allowed::AllowedClusters;
-pub(crate) use circles::GatewayLoopEvidence;
-pub use circles::{GATEWAYS_HEADER, GatewayChain, GatewayLoopError};
+pub(crate) use circles::LoopEvidence;
+pub use circles::{GATEWAYS_HEADER, GatewayChain, LoopError};
 pub use load::{ClusterLoad, ExtraLoadSignals, MeanLoad};
 pub use own_load::PickerSideClusterLoad;
 pub use peer::Peer;

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
-    CacheSize, EngineClient, EngineDescription, EngineKind, EngineReportedConfig, EngineRevision,
+    CacheSize, EngineClient, EngineDescription, EngineIdentity, EngineKind, EngineRevision,
     KvConnector, ModelList, WeightsRevision,
 };
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ pub struct Engine {
 #[derive(Debug, Default)]
 pub(crate) struct ObservedEngineProcess {
     /// `None` before the first check has ended.
-    pub(crate) identity: Option<EngineReportedConfig>,
+    pub(crate) identity: Option<EngineIdentity>,
     /// False while `identity` only stands in for an answer.
     pub(crate) has_told_identity: bool,
     /// `None` if the next check has to query the identity.

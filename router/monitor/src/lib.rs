@@ -38,8 +38,8 @@ mod tests;
 
 pub use attempt::Attempt;
 pub use clusters::{
-    AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain,
-    GatewayLoopError, MeanLoad, Peer, PickerSideClusterLoad,
+    AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain, LoopError,
+    MeanLoad, Peer, PickerSideClusterLoad,
 };
 pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard};
 pub use engines::{
@@ -49,6 +49,6 @@ pub use engines::{
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptProfile};
 pub use kept_adapters::AdapterCommandRecord;
 pub use metrics::{EngineMetricsSample, LocalCacheTotals, ServedTotals, UnusableMetricsReason};
-pub use paths::{ExpectedTransfer, Path, PathFault, PendingPrefillDecodeAttempts, TransferKind};
+pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{AsleepAwakeEngineCounts, InFlightLoadSource, SampleExchange};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

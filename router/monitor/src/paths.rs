@@ -28,7 +28,7 @@ pub(crate) use self::connector_probes::ConnectorProbes;
 use self::evidence::{BlamedPathPart, PathEvidence};
 pub use self::evidence::{PathFault, TransferKind};
 pub use self::expected_transfer::ExpectedTransfer;
-pub use self::pair_wait::PendingPrefillDecodeAttempts;
+pub use self::pair_wait::PairWait;
 use crate::{Engine, EngineId, Engines, Outcome};
 
 #[derive(Debug, Clone, Copy)]

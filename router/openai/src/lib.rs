@@ -8,11 +8,11 @@
 //! |---|---|---|
 //! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request`, `headers` |
 //! | decompress the body | [`BodyDecoder`] | `encoding` |
-//! | check what the client tells an engine | [`ModelAndConnectionFields`] | `request` |
+//! | check what the client tells an engine | [`SteeringFields`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
 //! | refuse the request | [`Refused`], [`RefusalResponse`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodyBuilder`] | `transfer_bodies` |
-//! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`PrefillDecodeMerger`] | `response` |
+//! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`Joiner`] | `response` |
 //! | follow the response | [`ResponseTap`], [`ChunkProgressSignal`], [`ModelNameRestorer`] | `response` |
 //! | judge its end | [`End`] | `response` |
 
@@ -33,13 +33,11 @@ pub use request::multimodal::{
 };
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{
-    CLAIM_HEADERS, ModelAndConnectionFields, control_headers, is_steering, steering_in,
+    CLAIM_HEADERS, SteeringFields, control_headers, is_steering, steering_in,
 };
 pub use response::end::{End, ResponseFault};
 pub use response::first_events::{ChunkProgressSignal, is_abort_without_output};
-pub use response::halves::{
-    PREFILL_BYTES_MAX, PrefillDecodeMerger, PrefillResponseFields, TooLongToJoin,
-};
+pub use response::halves::{Joiner, PREFILL_BYTES_MAX, PrefillResponseFields, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
 pub use response::sse::has_only_comments;
 pub use response::tap::ResponseTap;

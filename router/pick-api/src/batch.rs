@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::candidates::ResolvedCandidates;
 use crate::place::PlacedRequest;
-use crate::prompt::ValidatedPickRequest;
+use crate::prompt::PickPrompt;
 use crate::{PickHandler, PickRights, at_most};
 
 /// So many equal prompts of a batch stay together, however many engines are idle.
@@ -29,7 +29,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// One sample of a request in a batch.
 #[derive(Clone)]
 struct BatchItem {
-    prompt: Arc<ValidatedPickRequest>,
+    prompt: Arc<PickPrompt>,
     candidates: Arc<ResolvedCandidates>,
 }
 
@@ -85,7 +85,7 @@ impl PickHandler {
         deadline: Instant,
     ) -> Result<BatchItem, Failure> {
         let own = std::mem::take(&mut request.candidates);
-        let prompt = Arc::new(ValidatedPickRequest::read(request, rights.writes).await?);
+        let prompt = Arc::new(PickPrompt::read(request, rights.writes).await?);
         if own.is_empty() {
             let candidates = Arc::clone(shared);
             return Ok(BatchItem { prompt, candidates });

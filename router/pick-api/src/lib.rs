@@ -27,7 +27,7 @@ use router_discovery::{PoolControl, UnknownCandidatePolicy};
 use tokio::sync::Semaphore;
 
 use crate::candidates::{CandidateResolver, ResolvedCandidates};
-use crate::prompt::ValidatedPickRequest;
+use crate::prompt::PickPrompt;
 pub use crate::service::PickService;
 use crate::tickets::TicketRegistry;
 
@@ -102,7 +102,7 @@ impl PickHandler {
             }
 
             let candidates = std::mem::take(&mut request.candidates);
-            let prompt = ValidatedPickRequest::read(request, rights.writes).await?;
+            let prompt = PickPrompt::read(request, rights.writes).await?;
             let resolved = self.resolve(candidates, rights).await?;
 
             let permit = self.hold_permits.try_acquire();

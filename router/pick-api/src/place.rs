@@ -11,7 +11,7 @@ use router_openai::RefusedKind;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::candidates::ResolvedCandidates;
-use crate::prompt::ValidatedPickRequest;
+use crate::prompt::PickPrompt;
 use crate::tickets::{Ticket, TicketEndpoint};
 use crate::{PICK_CHOICES, PickHandler};
 
@@ -37,7 +37,7 @@ impl PickHandler {
     /// no room in the caches is refused, unless it `may_be_held`.
     pub(crate) async fn place(
         &self,
-        prompt: &ValidatedPickRequest,
+        prompt: &PickPrompt,
         candidates: &ResolvedCandidates,
         leader: Option<&[TicketEndpoint]>,
         may_be_held: bool,
@@ -81,7 +81,7 @@ impl PickHandler {
 
     async fn decide(
         &self,
-        prompt: &ValidatedPickRequest,
+        prompt: &PickPrompt,
         request_id: &str,
         subset: Subset,
         may_be_held: bool,
@@ -131,7 +131,7 @@ impl PickHandler {
 impl PickDecision<'_> {
     fn into_placed(
         self,
-        prompt: &ValidatedPickRequest,
+        prompt: &PickPrompt,
         candidates: &ResolvedCandidates,
         permit: OwnedSemaphorePermit,
     ) -> PlacedRequest {

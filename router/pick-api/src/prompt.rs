@@ -27,7 +27,7 @@ const TTL_MAX: Duration = Duration::from_secs(60 * 60);
 
 const COMPLETIONS: &str = "/v1/completions";
 
-pub(crate) struct ValidatedPickRequest {
+pub(crate) struct PickPrompt {
     /// The request without its input and its candidates.
     fields: v1::PickRequest,
     path: &'static str,
@@ -47,7 +47,7 @@ enum Content {
     Tokens(Bytes),
 }
 
-impl ValidatedPickRequest {
+impl PickPrompt {
     pub(crate) async fn read(
         mut fields: v1::PickRequest,
         is_trusted: bool,

@@ -19,7 +19,7 @@ use crate::lanes::{DecodedHolderSet, HolderSetId};
 use crate::shared::{HolderSetPage, IndexRoot, SET_PAGE};
 use crate::sync::{AtomicU64, spare_word};
 use edits::EditCache;
-use space::SetRecordAllocator;
+use space::Allocator;
 
 pub(crate) use edits::HolderSetEdit;
 
@@ -33,7 +33,7 @@ pub(crate) struct HolderSetMemoryFull;
 #[derive(Debug, Default)]
 pub(crate) struct HolderSetInterner {
     by_content: HashTable<u32>,
-    space: SetRecordAllocator,
+    space: Allocator,
     /// Records that may have no reference.
     retired: Vec<u32>,
     edits: EditCache,

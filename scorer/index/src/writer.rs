@@ -51,7 +51,7 @@ use crate::{IndexLimits, IndexStats};
 use arena::Arena;
 use holder_slots::HolderSlots;
 use purge::PurgePass;
-use stale::DroppedBlockEntry;
+use stale::StaleEntry;
 
 /// Keys handled between two calls of [`Writer::maintain`].
 const CHUNK: usize = 64;
@@ -76,7 +76,7 @@ pub(crate) struct Writer {
     root: Arc<IndexRoot>,
     /// The number of entries in each sub-table, including the stale ones.
     counts: [u32; SUB_TABLES],
-    stale: [Vec<DroppedBlockEntry>; SUB_TABLES],
+    stale: [Vec<StaleEntry>; SUB_TABLES],
     table_bytes: usize,
     arena: Arena,
     sets: HolderSetInterner,

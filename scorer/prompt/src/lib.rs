@@ -41,8 +41,8 @@ pub use model::{HybridLayerKind, LoadError, Model, ModelFiles, PartlyTokenizedPr
 pub use prompt::{PromptError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest,
-    PartlyParsedChatBody, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions, TruncationTarget,
-    UntokenizedPromptBytes,
+    PartlyParsedChatBody, PlainPrompt, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions,
+    TruncationTarget,
 };
 pub use render::{RenderError, Template, TemplateCompileError};
 pub use serving::{Clock, ContentFormat, ServingSettings};

@@ -41,7 +41,7 @@ use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
 use tokenizer::{ModelTokenizer, Truncation};
 use tokenizer_config::{SpecialTokens, TokenizerConfig};
-use vocabularies::ModelTokenizerVariants;
+use vocabularies::Vocabularies;
 
 /// How many renderings for other engines a model keeps. The oldest is dropped first.
 const OTHER_RENDERINGS_MAX: usize = 16;
@@ -71,7 +71,7 @@ struct ModelRenderingAssets {
     /// Without the vocabularies.
     files: ModelFiles,
     config: TokenizerConfig,
-    vocabularies: ModelTokenizerVariants,
+    vocabularies: Vocabularies,
     traits: SpecialTokensAndFamily,
 }
 
@@ -92,7 +92,7 @@ impl Model {
         let config = files.tokenizer_config()?;
         let special_tokens = SpecialTokens::of(&config, &files)?;
         let family = ModelFamily::of(&files, &config)?;
-        let vocabularies = ModelTokenizerVariants::load(&mut files, &config, &special_tokens)?;
+        let vocabularies = Vocabularies::load(&mut files, &config, &special_tokens)?;
 
         let sources = Arc::new(ModelRenderingAssets {
             files,

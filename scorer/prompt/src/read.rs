@@ -24,7 +24,7 @@ pub use chat::ChatRequest;
 pub(crate) use chat::{ChatTemplateFields, effort_text};
 pub use completion::{CompletionPrompt, CompletionRequest};
 pub(crate) use message::{Content, Message, Part, without_billing_line};
-pub use plain::UntokenizedPromptBytes;
+pub use plain::PlainPrompt;
 pub(crate) use sglang::SglangConversionRules;
 pub(crate) use tools::{Tool, ToolCall, ToolChoice};
 

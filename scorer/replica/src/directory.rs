@@ -16,7 +16,7 @@ use slab::Slab;
 use tokio::time::Instant;
 
 use crate::groups::AnnouncedGroups;
-use crate::hosts::PublishersByAddress;
+use crate::hosts::Hosts;
 use crate::leases::{DeltaTime, PublisherLeases, ReplicatedLeases, differing};
 
 /// One publisher, as known from deltas.
@@ -125,7 +125,7 @@ pub struct PublisherDirectory {
     name_order: OnceLock<Vec<u32>>,
     /// By the publishers' names in the store. Every message of an engine needs its slot.
     slots: HashMap<Publisher, usize>,
-    hosts: PublishersByAddress,
+    hosts: Hosts,
     /// Base models that a publisher serves or has stored blocks of.
     models: BTreeMap<String, KnownModel>,
     /// The number of publishers in each original cluster that the label replaces.

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 /// Slots in the directory, by a keyed hash of host and [`PortFilter`]. A query visits dozens of publishers
 /// that are in no CPU cache, so every pointer on the way to one costs a cache miss.
 #[derive(Debug, Default)]
-pub(crate) struct PublishersByAddress {
+pub(crate) struct Hosts {
     hasher: RandomState,
     slots: HashMap<AddressHash, SmallVec<[usize; 2]>>,
 }
@@ -24,7 +24,7 @@ enum PortFilter<'a> {
     Exactly(Option<&'a str>),
 }
 
-impl PublishersByAddress {
+impl Hosts {
     pub(crate) fn add(&mut self, address: &str, slot: usize) {
         for hash in self.hashes(address) {
             self.slots.entry(hash).or_default().push(slot);
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn host_lookup_matches_host_and_port_and_treats_a_missing_port_as_any() {
-        let mut hosts = PublishersByAddress::default();
+        let mut hosts = Hosts::default();
         let few = ["10.0.0.1", "10.0.0.1:80", "10.0.0.1:80", "[::1]:80", "::1"];
         for (slot, address) in few.into_iter().enumerate() {
             hosts.add(address, slot);

@@ -28,8 +28,8 @@ use scorer_prompt::{
     ServingSettings,
 };
 use scorer_server::{
-    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptScorer,
-    PromptTokenizers, Replica, Scorer, ScorerMetrics, ScorerSettings, Weights, http_routes,
+    FollowSettings, InstanceNames, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
+    Replica, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights, http_routes,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -265,7 +265,7 @@ async fn start(directory: &Path) -> (Fleet, Client) {
     let library = ModelLibrary::new(models.with_sources(LibrarySettings::default()));
     let prompts = PromptTokenizers::new(Arc::new(library), RequestLimits::default());
     let catalog = Arc::new(ModelCatalog::new(models));
-    let scoring = PromptScorer::new(Arc::clone(&replica), catalog, prompts, Weights::default());
+    let scoring = Scoring::new(Arc::clone(&replica), catalog, prompts, Weights::default());
     let scorer = Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default());
     let routes = http_routes(scorer, InstanceNames::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")

@@ -4,4 +4,4 @@ mod older_pickers;
 mod readings;
 
 pub(crate) use older_pickers::OlderPickerSeenFlag;
-pub(crate) use readings::EngineMetricsRelay;
+pub(crate) use readings::ReadingRelay;

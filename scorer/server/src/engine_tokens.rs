@@ -8,5 +8,5 @@ mod publishers;
 mod selection;
 
 pub(crate) use asking::{EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer};
-pub(crate) use budget::TokenizeConcurrencyLimits;
+pub(crate) use budget::TokenizeBudget;
 pub(crate) use compare::compare_tokens;

@@ -48,7 +48,7 @@ pub use probes::Probe;
 pub use registry::Engines;
 
 pub(crate) use agreement::{HitDifference, model_entry};
-pub(crate) use answers::{TokenizeFailure, TokenizeHealth};
+pub(crate) use answers::{EngineAnswers, TokenizeFailure};
 pub(crate) use clients::TokenizeClient;
 pub(crate) use comparisons::{EngineAddressAndVersion, TokenMismatch, template_of};
 pub(crate) use hybrid_caches::HybridCacheFlags;

@@ -25,7 +25,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use common_server::guard::catch_panics;
 use common_server::http::error_response;
-use common_server::telemetry::RequestTracingLayer;
+use common_server::telemetry::TraceContextLayer;
 use proto_api::{Failure, FailureKind};
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
@@ -43,7 +43,7 @@ pub fn routes(scorer: Arc<Scorer>, instances: InstanceNames) -> Router {
     let metrics = Arc::new(scorer.metrics().clone());
     // Outermost first. A separate `Router::layer` for each would box every request again.
     let layers = ServiceBuilder::new()
-        .layer(RequestTracingLayer)
+        .layer(TraceContextLayer)
         .layer(DefaultBodyLimit::max(scorer.settings().message_bytes()))
         .layer(catch_panics(move || failed(panicked(&metrics))));
 

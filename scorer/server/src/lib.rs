@@ -96,7 +96,7 @@ pub use scorer_replica::{
     FollowSettings, KnownPublisher, PublisherDirectory, Replica, ReplicaContent, ReplicaListError,
     Replicas, RevisionWentBack,
 };
-pub use scoring::{KeyCache, KeyCacheStats, PromptScorer, ScoredEndpoint, UnencodedScoreResponse};
+pub use scoring::{KeyCache, KeyCacheStats, ScoredEndpoint, Scoring, UnencodedScoreResponse};
 pub use settings::{
     EngineSettings, PeerScorerSettings, ScorerSettings, SglRouterSettings, SharedTierSettings,
     Weights,

@@ -24,10 +24,9 @@ use tracing::{Instrument, info_span};
 
 use crate::admission::{INLINE_BYTES, Patience, QueryAdmissionControl, QueryArrival};
 use crate::collectors;
-use crate::compat::EngineMetricsRelay;
+use crate::compat::ReadingRelay;
 use crate::engine_tokens::{
-    EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer, TokenizeConcurrencyLimits,
-    compare_tokens,
+    EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer, TokenizeBudget, compare_tokens,
 };
 use crate::engines::{Engines, Rendering, follow_engines};
 use crate::error::{OverloadCause, ScoreError};
@@ -38,7 +37,7 @@ use crate::peers::{KEYS_MAX, KeySampler, SampleDensity};
 use crate::reported_hits::check_hits;
 use crate::resolve::ResolvedModelNames;
 use crate::scoring::{
-    PromptScorer, ScoredEndpoint, UnencodedScoreResponse, merge_renderings, renderings_for,
+    ScoredEndpoint, Scoring, UnencodedScoreResponse, merge_renderings, renderings_for,
 };
 use crate::settings::ScorerSettings;
 use crate::view::IndexReadView;
@@ -55,11 +54,11 @@ const LOADING_TICK: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub struct Scorer {
-    scoring: Arc<PromptScorer>,
+    scoring: Arc<Scoring>,
     settings: ScorerSettings,
     in_flight: Semaphore,
     engine_tokenizer: Arc<EngineTokenizer>,
-    engine_budget: TokenizeConcurrencyLimits,
+    engine_budget: TokenizeBudget,
     admission: QueryAdmissionControl,
     streams: Arc<Semaphore>,
     draining: CancellationToken,
@@ -70,7 +69,7 @@ pub struct Scorer {
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
     hub: Arc<LiveViewHub>,
-    readings: EngineMetricsRelay,
+    readings: ReadingRelay,
     metrics: ScorerMetrics,
 }
 
@@ -103,11 +102,7 @@ fn hub_of(scorer: Weak<Scorer>) -> Arc<LiveViewHub> {
 }
 
 impl Scorer {
-    pub fn new(
-        scoring: PromptScorer,
-        settings: ScorerSettings,
-        metrics: ScorerMetrics,
-    ) -> Arc<Self> {
+    pub fn new(scoring: Scoring, settings: ScorerSettings, metrics: ScorerMetrics) -> Arc<Self> {
         let engine_tokenizer = EngineTokenizer::new(
             Arc::clone(&scoring.resolver),
             Arc::clone(&scoring.inbox),
@@ -125,19 +120,19 @@ impl Scorer {
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
             engine_tokenizer: Arc::new(engine_tokenizer),
-            engine_budget: TokenizeConcurrencyLimits::new(settings.in_flight),
+            engine_budget: TokenizeBudget::new(settings.in_flight),
             admission: QueryAdmissionControl::new(&settings, &metrics),
             streams: Arc::new(Semaphore::new(settings.streams)),
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
             counter: OnceLock::new(),
-            readings: EngineMetricsRelay::default(),
+            readings: ReadingRelay::default(),
             settings,
             metrics,
         })
     }
 
-    pub fn scoring(&self) -> &PromptScorer {
+    pub fn scoring(&self) -> &Scoring {
         &self.scoring
     }
 
@@ -277,7 +272,7 @@ impl Scorer {
         });
     }
 
-    pub(crate) fn readings(&self) -> &EngineMetricsRelay {
+    pub(crate) fn readings(&self) -> &ReadingRelay {
         &self.readings
     }
 
@@ -692,7 +687,7 @@ impl Scorer {
     ) -> Result<UnencodedScoreResponse, ScoreError>
     where
         F: FnOnce(
-                &PromptScorer,
+                &Scoring,
                 &ScoreQuery,
                 Option<&Rendering>,
             ) -> Result<UnencodedScoreResponse, ScoreError>

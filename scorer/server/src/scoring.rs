@@ -22,7 +22,7 @@ mod tiers;
 pub use answer::{ScoredEndpoint, UnencodedScoreResponse};
 pub use keys::{KeyCache, KeyCacheStats};
 
-pub(crate) use answer::AddressesInSeveralClusters;
+pub(crate) use answer::SharedAddresses;
 pub(crate) use keys::fill_from_keys;
 pub(crate) use mixed_pool::{merge_renderings, renderings_for};
 
@@ -60,7 +60,7 @@ const FIRST_TOKENS: usize = 256;
 const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
-pub struct PromptScorer {
+pub struct Scoring {
     pub(crate) resolver: Arc<ModelNameResolver>,
     /// Gets every prompt, for linking.
     pub(crate) inbox: Arc<ScoredPromptInbox>,
@@ -69,7 +69,7 @@ pub struct PromptScorer {
     shared_tiers: Vec<SharedTier>,
 }
 
-impl PromptScorer {
+impl Scoring {
     pub fn new(
         replicas: impl Into<Replicas>,
         catalog: Arc<ModelCatalog>,
@@ -489,7 +489,7 @@ fn key_plans(
 
 /// Turns the matches in one store into the answer's endpoint scores.
 struct StoreScoreBuilder<'a> {
-    scoring: &'a PromptScorer,
+    scoring: &'a Scoring,
     part: Option<&'a ModelEngineGroup>,
     query: &'a ScoreQuery,
     candidates: &'a CandidateSet<'a>,

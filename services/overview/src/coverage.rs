@@ -25,7 +25,7 @@ pub(crate) use self::departures::Departures;
 pub(crate) use self::gauge::CoverageGauges;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
 use crate::names::{address_of, stores_in_state};
-use crate::onsets::ProblemStartTimes;
+use crate::onsets::Onsets;
 
 /// An engine gets this long to open its ports, and to be found and asked by an ingestor.
 const INDEXING_GRACE: Duration = Duration::from_secs(20);
@@ -121,11 +121,11 @@ impl EngineCoverage {
     }
 
     /// Must be called regularly.
-    pub(crate) fn note(&self, onsets: &ProblemStartTimes<AbsenceKey>) {
+    pub(crate) fn note(&self, onsets: &Onsets<AbsenceKey>) {
         onsets.note(self.unindexed.iter().map(UnindexedEngine::absence_key));
     }
 
-    pub(crate) fn excuse_recent(&mut self, onsets: &ProblemStartTimes<AbsenceKey>) {
+    pub(crate) fn excuse_recent(&mut self, onsets: &Onsets<AbsenceKey>) {
         for engine in &mut self.unindexed {
             engine.is_recent = !onsets.has_lasted(&engine.absence_key(), INDEXING_GRACE);
         }

@@ -8,15 +8,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// When each current problem was first noted.
-pub(crate) struct ProblemStartTimes<K>(Mutex<BTreeMap<K, Instant>>);
+pub(crate) struct Onsets<K>(Mutex<BTreeMap<K, Instant>>);
 
-impl<K> Default for ProblemStartTimes<K> {
+impl<K> Default for Onsets<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Ord> ProblemStartTimes<K> {
+impl<K: Ord> Onsets<K> {
     /// Takes all current problems, and forgets the others.
     pub(crate) fn note(&self, problems: impl Iterator<Item = K>) {
         let now = Instant::now();

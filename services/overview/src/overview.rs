@@ -10,7 +10,7 @@ use common_server::admin::Readiness;
 use common_server::diagnosis::{self, Diagnosis};
 use common_server::metrics::Metrics;
 use common_server::tls::{RejectedHandshakes, rejected_handshakes};
-use indexer_ingest::{IngestReport, IngestorHandle};
+use indexer_ingest::{IngestReport, IngestorMonitor};
 use parking_lot::Mutex;
 use proto_api::Failure;
 use proto_api::v1::ReplicaState;
@@ -35,7 +35,7 @@ use crate::findings::{
 use crate::fleet::FleetStatusBuilder;
 use crate::history::HistoryRecorder;
 use crate::index_history::IndexHistory;
-use crate::onsets::ProblemStartTimes;
+use crate::onsets::Onsets;
 use crate::store_nodes::StoreNodeStatuses;
 
 /// A process that has never been ready counts as starting for this long, and then as not ready.
@@ -61,7 +61,7 @@ pub struct ProcessComponentHandles {
     pub shared_store: Option<SharedStoreCheck>,
     /// Each medium is `cpu`, `disk` or `remote`.
     pub shared_tiers: Vec<SharedTierSettings>,
-    pub ingestor: Option<IngestorHandle>,
+    pub ingestor: Option<IngestorMonitor>,
     pub pool: Option<PickerStatusSources>,
     pub store_nodes: Arc<StoreNodeStatuses>,
     /// Set by `kvatlas demo --serve`.
@@ -75,9 +75,9 @@ pub struct Overview {
     had_events: AtomicBool,
     others: DecodedProcessStatusCache,
     disagreements: PickerDisagreements,
-    unreached_scorers: ProblemStartTimes<String>,
-    unreported_stores: ProblemStartTimes<NamedStore>,
-    unindexed_engines: ProblemStartTimes<AbsenceKey>,
+    unreached_scorers: Onsets<String>,
+    unreported_stores: Onsets<NamedStore>,
+    unindexed_engines: Onsets<AbsenceKey>,
     /// Set in a process with a scorer.
     coverage_gauges: Option<CoverageGauges>,
 }
@@ -94,9 +94,9 @@ impl Overview {
             had_events: AtomicBool::new(false),
             others: DecodedProcessStatusCache::default(),
             disagreements: PickerDisagreements::default(),
-            unreached_scorers: ProblemStartTimes::default(),
-            unreported_stores: ProblemStartTimes::default(),
-            unindexed_engines: ProblemStartTimes::default(),
+            unreached_scorers: Onsets::default(),
+            unreported_stores: Onsets::default(),
+            unindexed_engines: Onsets::default(),
             coverage_gauges,
         })
     }

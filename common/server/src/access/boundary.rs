@@ -38,14 +38,14 @@ impl ForeignHostMarker {
 }
 
 #[derive(Clone, Copy)]
-pub struct RequestOriginCheck {
+pub struct OriginCheck {
     /// A request that needs more than [`Right::Ask`] is a change.
     pub needed: NeededRight,
     /// Whether other machines get only probes and metrics.
     pub is_private: bool,
 }
 
-impl RequestOriginCheck {
+impl OriginCheck {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
         let path = request.uri().path();
         let headers = request.headers();
@@ -159,7 +159,7 @@ mod tests {
             Method::GET => Some(Right::Ask),
             _ => Some(Right::Write),
         };
-        match (RequestOriginCheck { needed, is_private }).check(&request.body(()).unwrap()) {
+        match (OriginCheck { needed, is_private }).check(&request.body(()).unwrap()) {
             Ok(()) => "",
             Err(Denied::NotLocal) => "not local",
             Err(_) => "other site",

@@ -59,9 +59,9 @@ pub fn inject_current(headers: &mut HeaderMap) {
 
 /// A layer that runs each request in its [`request_span`].
 #[derive(Clone, Copy, Debug)]
-pub struct RequestTracingLayer;
+pub struct TraceContextLayer;
 
-impl<S> Layer<S> for RequestTracingLayer {
+impl<S> Layer<S> for TraceContextLayer {
     type Service = TracedService<S>;
 
     fn layer(&self, inner: S) -> TracedService<S> {

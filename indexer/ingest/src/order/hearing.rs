@@ -10,11 +10,11 @@ use proto_model::{Cursor, Outcome};
 use tokio::time::Instant;
 
 use super::work::AppendQueueItem;
-use super::{PlannedStoreCommand, Sequencer, SequencerPhase, has_same_messages};
+use super::{Sequencer, SequencerPhase, Work, has_same_messages};
 use crate::translate::pending::PendingMessage;
 
 #[derive(Debug, Default)]
-pub(super) struct PublisherFreshnessTracker {
+pub(super) struct Confirmation {
     /// The newest sign of life.
     received: Option<Instant>,
     confirmed: Option<Instant>,
@@ -36,7 +36,7 @@ struct InFlightFreshnessConfirmation {
     is_in_order: bool,
 }
 
-impl PublisherFreshnessTracker {
+impl Confirmation {
     pub(super) fn connected(&mut self) {
         self.taken = None;
         self.lacks_replay = false;
@@ -143,7 +143,7 @@ impl Sequencer {
             && !self.confirmation.dropped.is_some_and(is_missing)
     }
 
-    pub(super) fn note_taken(&mut self, work: &PlannedStoreCommand) {
+    pub(super) fn note_taken(&mut self, work: &Work) {
         let messages = work.messages();
         let is_next = |pair: &[PendingMessage]| {
             pair[0].message.sequence.checked_add(1) == Some(pair[1].message.sequence)

@@ -11,7 +11,7 @@ use super::{Sequencer, SequencerPhase, position};
 
 /// The cursor is to be read, unless a live message comes first.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct PendingCursorRead {
+pub(super) struct Verification {
     /// A store that stays behind this cursor has lost batches.
     acknowledged: Option<Cursor>,
 }
@@ -21,7 +21,7 @@ impl Sequencer {
     pub(crate) fn verify(&mut self) {
         let acknowledged = self.cursor();
         self.verification
-            .get_or_insert(PendingCursorRead { acknowledged });
+            .get_or_insert(Verification { acknowledged });
     }
 
     /// Like [`Self::verify`], but a cursor that has gone back is no loss.
@@ -40,7 +40,7 @@ impl Sequencer {
 
     /// Compares the cursor that was just read with the one `before`.
     pub(super) fn compare_cursor(&mut self, before: Option<Cursor>) {
-        let Some(PendingCursorRead { acknowledged }) = self.verification else {
+        let Some(Verification { acknowledged }) = self.verification else {
             return;
         };
         let stored = self.cursor();

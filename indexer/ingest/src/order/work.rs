@@ -10,7 +10,7 @@ use crate::translate::pending::{PendingMessage, events_command, take_changes_bac
 /// One command's worth of work. It goes back to [`Sequencer::done`] with the outcome, or to
 /// [`Sequencer::put_back`] if it was not appended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PlannedStoreCommand {
+pub(crate) enum Work {
     Messages(Vec<PendingMessage>),
     /// Append no messages, only to learn the publisher's cursor.
     AskCursor,
@@ -30,7 +30,7 @@ pub(crate) enum PlannedStoreCommand {
     },
 }
 
-impl PlannedStoreCommand {
+impl Work {
     /// Takes back what [`Sequencer::take_command`] has moved into the command.
     #[must_use]
     pub(crate) fn restored_from(mut self, command: Command) -> Self {
@@ -60,7 +60,7 @@ impl PlannedStoreCommand {
 impl Sequencer {
     /// The next command to append, within the limits `messages` and `bytes` but with at least one
     /// message. `None` while a command is in flight.
-    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<PlannedStoreCommand> {
+    pub(crate) fn take(&mut self, messages: usize, bytes: usize) -> Option<Work> {
         if self.is_command_in_flight || self.awaits_cross_check() {
             return None;
         }
@@ -77,14 +77,14 @@ impl Sequencer {
         }
     }
 
-    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<PlannedStoreCommand> {
+    fn next_work(&mut self, messages: usize, bytes: usize) -> Option<Work> {
         match self.ready.front() {
-            Some(AppendQueueItem::Message(_)) => Some(PlannedStoreCommand::Messages(
-                self.ready.next_messages(messages, bytes),
-            )),
-            Some(_) if self.rechecks_cursor() => Some(PlannedStoreCommand::AskCursor),
+            Some(AppendQueueItem::Message(_)) => {
+                Some(Work::Messages(self.ready.next_messages(messages, bytes)))
+            }
+            Some(_) if self.rechecks_cursor() => Some(Work::AskCursor),
             Some(AppendQueueItem::Gap { next }) => {
-                let work = PlannedStoreCommand::Gap {
+                let work = Work::Gap {
                     incarnation: self.incarnation(),
                     next: *next,
                 };
@@ -100,7 +100,7 @@ impl Sequencer {
             Some(AppendQueueItem::Reset(_) | AppendQueueItem::MarkSuspect(_))
                 if self.cursor.is_none() =>
             {
-                Some(PlannedStoreCommand::AskCursor)
+                Some(Work::AskCursor)
             }
             Some(&AppendQueueItem::Reset(cause)) => {
                 self.ready.pop_front();
@@ -110,9 +110,9 @@ impl Sequencer {
                     return self.next_work(messages, bytes);
                 };
                 if self.may_append_restart && !matches!(cause, ResetCause::Contradicted(_)) {
-                    return Some(PlannedStoreCommand::Restart { incarnation });
+                    return Some(Work::Restart { incarnation });
                 }
-                Some(PlannedStoreCommand::Reset { incarnation })
+                Some(Work::Reset { incarnation })
             }
             Some(&AppendQueueItem::MarkSuspect(incarnation)) => {
                 self.ready.pop_front();
@@ -120,33 +120,33 @@ impl Sequencer {
                 let Some(cursor) = self.cursor() else {
                     return self.next_work(messages, bytes);
                 };
-                Some(PlannedStoreCommand::Gap {
+                Some(Work::Gap {
                     incarnation: incarnation.or(Some(cursor.incarnation)),
                     next: cursor.next,
                 })
             }
-            None => self.asks_cursor().then_some(PlannedStoreCommand::AskCursor),
+            None => self.asks_cursor().then_some(Work::AskCursor),
         }
     }
 
     /// Requeues, at the front, a command that was not appended.
-    pub(crate) fn put_back(&mut self, work: PlannedStoreCommand) {
+    pub(crate) fn put_back(&mut self, work: Work) {
         self.is_command_in_flight = false;
         match work {
-            PlannedStoreCommand::Messages(messages) => self.put_messages_back(messages),
-            PlannedStoreCommand::Gap { incarnation, next } if incarnation == self.incarnation() => {
+            Work::Messages(messages) => self.put_messages_back(messages),
+            Work::Gap { incarnation, next } if incarnation == self.incarnation() => {
                 self.ready.push_front(AppendQueueItem::Gap { next });
             }
-            PlannedStoreCommand::Reset { incarnation } => {
+            Work::Reset { incarnation } => {
                 let cause = ResetCause::Contradicted(Some(incarnation));
                 self.ready.push_front(AppendQueueItem::Reset(cause));
             }
-            PlannedStoreCommand::Restart { incarnation } => {
+            Work::Restart { incarnation } => {
                 let cause = ResetCause::Ended(Some(incarnation));
                 self.ready.push_front(AppendQueueItem::Reset(cause));
             }
             // That gap is about an incarnation that has ended.
-            PlannedStoreCommand::Gap { .. } | PlannedStoreCommand::AskCursor => {}
+            Work::Gap { .. } | Work::AskCursor => {}
         }
     }
 
@@ -160,38 +160,38 @@ impl Sequencer {
 
     /// [`Self::take`] as a command. `model` is the one that the publisher serves.
     ///
-    /// The work lacks its changes until [`PlannedStoreCommand::restored_from`], which must precede its return.
+    /// The work lacks its changes until [`Work::restored_from`], which must precede its return.
     pub(crate) fn take_command(
         &mut self,
         publisher: Publisher,
         model: &str,
         messages: usize,
         bytes: usize,
-    ) -> Option<(Command, PlannedStoreCommand)> {
+    ) -> Option<(Command, Work)> {
         let mut work = self.take(messages, bytes)?;
 
         let command = match &mut work {
-            PlannedStoreCommand::Messages(messages) => {
+            Work::Messages(messages) => {
                 let (command, taken) = events_command(publisher, messages);
                 self.put_messages_back(messages.split_off(taken));
                 Command::Events(command)
             }
-            PlannedStoreCommand::AskCursor => Command::Events(EventsCommand {
+            Work::AskCursor => Command::Events(EventsCommand {
                 publisher,
                 model: model.to_owned(),
                 spaces: Vec::new(),
                 messages: Vec::new(),
             }),
-            PlannedStoreCommand::Gap { incarnation, next } => Command::Gap {
+            Work::Gap { incarnation, next } => Command::Gap {
                 publisher,
                 incarnation: *incarnation,
                 next: *next,
             },
-            PlannedStoreCommand::Restart { incarnation } => Command::Restart {
+            Work::Restart { incarnation } => Command::Restart {
                 publisher,
                 incarnation: *incarnation,
             },
-            PlannedStoreCommand::Reset { incarnation } => Command::Reset {
+            Work::Reset { incarnation } => Command::Reset {
                 publisher,
                 incarnation: *incarnation,
             },

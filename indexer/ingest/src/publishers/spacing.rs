@@ -23,7 +23,7 @@ const WINDOW: Duration = Duration::from_millis(100);
 /// An engine is quiet after this time without a message.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) struct AppendBatchPacer {
+pub(super) struct Pacer {
     window_began_at: Instant,
     /// The publishers that have sent in this window.
     senders: usize,
@@ -35,7 +35,7 @@ pub(super) struct AppendBatchPacer {
     reserved_bytes_max: usize,
 }
 
-impl AppendBatchPacer {
+impl Pacer {
     /// `share_bytes` is the share of one connection.
     pub(super) fn new(share_bytes: usize, now: Instant) -> Self {
         Self {
@@ -97,9 +97,9 @@ mod tests {
     const SHARE_BYTES: usize = 1 << 20;
 
     /// The spacing and the time after each engine has sent a message every 10 ms for a while.
-    fn after_traffic_of(engines: usize) -> (AppendBatchPacer, Instant) {
+    fn after_traffic_of(engines: usize) -> (Pacer, Instant) {
         let mut now = Instant::now();
-        let mut spacing = AppendBatchPacer::new(SHARE_BYTES, now);
+        let mut spacing = Pacer::new(SHARE_BYTES, now);
 
         for _ in 0..35 {
             let previous_at = now;

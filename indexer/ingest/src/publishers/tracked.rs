@@ -16,7 +16,7 @@ use crate::order::{Sequencer, SequencerDiagnosticEvent, SequencerSettings};
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::PublisherStreamDescriptor;
 use crate::translate::models::ModelRules;
-use crate::translate::{SharedTranslatorResources, Translator};
+use crate::translate::{TranslateContext, Translator};
 use crate::zmtp::MemoryReservation;
 
 /// Tries of a replay before the missing messages are given up as lost.
@@ -201,11 +201,7 @@ impl TrackedPublisher {
     }
 
     /// Counts and reports what the sequencer noticed.
-    pub(crate) fn report_notes(
-        &mut self,
-        publisher: &Publisher,
-        context: &SharedTranslatorResources,
-    ) {
+    pub(crate) fn report_notes(&mut self, publisher: &Publisher, context: &TranslateContext) {
         for note in self.sequencer.take_notes() {
             self.note(note, publisher, context);
         }
@@ -215,7 +211,7 @@ impl TrackedPublisher {
         &mut self,
         note: SequencerDiagnosticEvent,
         publisher: &Publisher,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let metrics = &context.metrics;
         let findings = &context.findings;
@@ -373,7 +369,7 @@ pub(crate) fn check_port(
 
 /// The new engine may have other settings. Findings that still apply return with its next event.
 /// `OtherHashes` lowers the trust, so only a matching block clears it.
-fn clear_findings_of_past_engine(subject: &str, context: &SharedTranslatorResources) {
+fn clear_findings_of_past_engine(subject: &str, context: &TranslateContext) {
     for kind in [
         FindingKind::Unreadable,
         FindingKind::Lost,

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::resolver::PublisherResolver;
-use super::{HANDSHAKE_TIMEOUT, SharedReceiverResources};
+use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
 use crate::findings::{FindingKind, FindingText, Findings};
 use crate::network;
@@ -39,7 +39,7 @@ type EngineAddresses = Vec<SocketAddr>;
 /// Keeps connections to all engines at an address until the ingestor stops, and resolves the name
 /// again periodically.
 pub(crate) async fn dial_engines(
-    context: Arc<SharedReceiverResources>,
+    context: Arc<ReceiveContext>,
     target: DialTarget,
     tasks: TaskTracker,
 ) {
@@ -109,7 +109,7 @@ fn engines_at(mut found: Vec<SocketAddr>, is_one_engine: bool) -> Vec<EngineAddr
 /// Keeps a connection to an engine until the ingestor stops. An engine that is no longer `listed`
 /// is dropped only when its connection ends, because DNS may omit running engines.
 async fn dial_engine(
-    context: Arc<SharedReceiverResources>,
+    context: Arc<ReceiveContext>,
     target: Arc<DialTarget>,
     engine: EngineAddresses,
     listed: watch::Receiver<Vec<EngineAddresses>>,
@@ -151,7 +151,7 @@ impl Redialler {
     /// Each attempt tries all `addresses` of that moment. Ends when there are none.
     pub(crate) async fn stay_connected(
         &self,
-        context: &SharedReceiverResources,
+        context: &ReceiveContext,
         resolver: &PublisherResolver,
         addresses: impl Fn() -> Vec<SocketAddr>,
     ) {
@@ -200,7 +200,7 @@ impl Redialler {
     }
 }
 
-impl SharedReceiverResources {
+impl ReceiveContext {
     /// The first connection whose handshake succeeds. Tries all addresses at once, so that one that drops
     /// packets or is a replay socket does not hide the others. Panics without an address.
     async fn open_any(

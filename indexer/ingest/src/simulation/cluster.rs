@@ -32,7 +32,7 @@ use super::network::{Machine, Network, address_of, events_port};
 use super::scorer::Scorer;
 use super::store::{Store, first_configuration};
 use super::{Random, publisher, random};
-use crate::expiry::AbsentPublisherTracker;
+use crate::expiry::ExpiryTracker;
 use crate::ingestor::Ingestor;
 use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
 use crate::settings::{ConnectSettings, IngestSettings};
@@ -223,7 +223,7 @@ impl Cluster {
         let monitor = ingestor.monitor();
         let until = ended.clone();
         self.tasks.spawn(async move {
-            let mut expiry = AbsentPublisherTracker::new(FORGET_AFTER, None);
+            let mut expiry = ExpiryTracker::new(FORGET_AFTER, None);
             while !until.is_cancelled() {
                 expiry.remove_expired(&monitor, &*link).await;
                 sleep(Duration::from_secs(1)).await;

@@ -4,7 +4,7 @@ use proto_model::{CacheGroup, GroupNeeds};
 
 /// All but `Sglang` are vLLM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum EngineVariant {
+pub(super) enum EngineDesign {
     Vllm,
     Sglang,
     /// No scorer can compute its hashes.
@@ -22,7 +22,7 @@ pub(super) enum EngineVariant {
     ReportsReuse,
 }
 
-impl EngineVariant {
+impl EngineDesign {
     pub(super) const ALL: [Self; 8] = [
         Self::Vllm,
         Self::Sglang,

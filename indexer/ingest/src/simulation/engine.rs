@@ -16,7 +16,7 @@ use proto_model::{BlockKey, EngineHash, Medium};
 use self::cache::{Block, Cache, PinnedBlockSlot};
 use self::hashes::BlockHasher;
 use self::wire::{Event, StoredRun, payload, translated};
-use super::design::EngineVariant;
+use super::design::EngineDesign;
 use super::request::{BLOCK_TOKENS, Request, needed_blocks};
 use crate::translate::pending::PendingMessage;
 
@@ -26,7 +26,7 @@ const RUNNING_MAX: usize = 3;
 const STEP_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct Engine {
-    pub(super) design: EngineVariant,
+    pub(super) design: EngineDesign,
     /// Messages kept for replays; 0 without a replay socket.
     pub(super) kept: usize,
     /// Counts from 1.
@@ -66,11 +66,11 @@ struct RunningEngineRequest {
 }
 
 impl Engine {
-    pub(super) fn new(design: EngineVariant, kept: usize) -> Self {
+    pub(super) fn new(design: EngineDesign, kept: usize) -> Self {
         let (gpu_blocks, cpu_blocks) = match design {
-            EngineVariant::CpuTier => (80, 240),
-            EngineVariant::SparseWindow | EngineVariant::DenseWindow => (160, 0),
-            EngineVariant::Mamba => (128, 0),
+            EngineDesign::CpuTier => (80, 240),
+            EngineDesign::SparseWindow | EngineDesign::DenseWindow => (160, 0),
+            EngineDesign::Mamba => (128, 0),
             _ => (100, 0),
         };
         Self {
@@ -225,7 +225,7 @@ impl Engine {
             computed_blocks: request.prompt_tokens / BLOCK_TOKENS,
             request,
         };
-        if self.design == EngineVariant::ReportsReuse && self.next_sequence().is_multiple_of(3) {
+        if self.design == EngineDesign::ReportsReuse && self.next_sequence().is_multiple_of(3) {
             self.announce(&running, Medium::Gpu, 0, 0..hit);
         }
         self.store(&mut running);
@@ -245,7 +245,7 @@ impl Engine {
         running.computed_blocks = running.hashes.len().min(running.computed_blocks + 1);
         let is_finished = running.computed_blocks == running.hashes.len();
         // SGLang stores a reply when it is complete.
-        if is_finished || self.design != EngineVariant::Sglang {
+        if is_finished || self.design != EngineDesign::Sglang {
             self.store(&mut running);
         }
         if !is_finished {
@@ -265,7 +265,7 @@ impl Engine {
         // SGLang's tree has a block once. Where hits are announced, events cannot show a second copy.
         if matches!(
             self.design,
-            EngineVariant::Sglang | EngineVariant::ReportsReuse
+            EngineDesign::Sglang | EngineDesign::ReportsReuse
         ) {
             let keys = &running.request.keys[running.chain.len()..running.computed_blocks];
             running
@@ -294,7 +294,7 @@ impl Engine {
 
     fn keeps(&self, running: &RunningEngineRequest, group: u16, block: usize) -> bool {
         match self.design.group() {
-            Some(sparse) if sparse.number == group && self.design != EngineVariant::DenseWindow => {
+            Some(sparse) if sparse.number == group && self.design != EngineDesign::DenseWindow => {
                 let mut checkpoints = running.checkpoints.iter();
                 checkpoints.any(|length| needed_blocks(sparse, *length).contains(&block))
             }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use proto_model::{Command, Outcome, Publisher};
 
-use crate::order::{PlannedStoreCommand, ReplayEnd, ReplayRequest, Sequencer, SequencerSettings};
+use crate::order::{ReplayEnd, ReplayRequest, Sequencer, SequencerSettings, Work};
 use crate::translate::pending::PendingMessage;
 
 /// What becomes of an append.
@@ -24,7 +24,7 @@ pub(super) struct EngineEventFeed {
     connected: bool,
     on_the_way: VecDeque<PendingMessage>,
     /// A command whose outcome is not known: it is sent again.
-    unacknowledged: Option<(Command, PlannedStoreCommand)>,
+    unacknowledged: Option<(Command, Work)>,
     /// The pause before a replay.
     pause: Option<u64>,
     /// The replay under way, and the next message of it.

@@ -31,7 +31,7 @@ use self::ingestor::Ingestor;
 use self::linker::Linker;
 use self::scenario::{EngineSetup, Incident, Scenario};
 use self::workload::Workload;
-use super::design::EngineVariant;
+use super::design::EngineDesign;
 use super::engine::Engine;
 use super::request::Request;
 use super::store::AMPLE_BLOCKS;
@@ -282,7 +282,7 @@ impl<'a> Fleet<'a> {
 impl EngineUnderTest {
     fn new(number: usize, setup: EngineSetup, random: &mut Random) -> Self {
         let publisher = publisher(number);
-        let has_adapter = setup.design != EngineVariant::Sglang;
+        let has_adapter = setup.design != EngineDesign::Sglang;
         let mut member = Self {
             workload: Workload::new(setup.traffic, has_adapter, random.fork()),
             engine: Engine::new(setup.design, setup.kept),

@@ -14,7 +14,7 @@ use super::request::Request;
 pub(super) type Content = BTreeSet<BlockKey>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct DeltaBuiltIndexModel {
+pub(super) struct Replica {
     pub(super) holders: BTreeMap<Holder, Publisher>,
     pub(super) publishers: BTreeMap<Publisher, ReplicatedPublisher>,
 }
@@ -29,7 +29,7 @@ pub(super) struct ReplicatedPublisher {
     group: Option<CacheGroup>,
 }
 
-impl DeltaBuiltIndexModel {
+impl Replica {
     pub(super) fn from_snapshot(state: &State) -> Self {
         let mut replica = Self::default();
         for delta in state.view() {

@@ -14,7 +14,7 @@ use proto_model::{
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 use tokio::time::Instant;
 
-use super::replica::{Content, DeltaBuiltIndexModel, ReplicatedPublisher};
+use super::replica::{Content, Replica, ReplicatedPublisher};
 use super::request::Request;
 use super::store::Store;
 
@@ -32,7 +32,7 @@ pub(super) struct Scorer {
     /// `None` until a watch has brought a snapshot, because even an empty one is costly.
     index: Option<Box<PrefixIndex>>,
     scratch: RefCell<Scratch>,
-    pub(super) replica: DeltaBuiltIndexModel,
+    pub(super) replica: Replica,
     /// What each publisher had on its GPU when a delta last said that it was `suspect`.
     listed_at_loss: BTreeMap<Publisher, Content>,
     /// Each with the time of its renewal. Snapshots add none.
@@ -54,7 +54,7 @@ impl Scorer {
             snapshot: None,
             index: None,
             scratch: RefCell::new(Scratch::new()),
-            replica: DeltaBuiltIndexModel::default(),
+            replica: Replica::default(),
             listed_at_loss: BTreeMap::new(),
             leases: BTreeMap::new(),
             unleased_since: BTreeMap::new(),
@@ -65,7 +65,7 @@ impl Scorer {
     /// It has its replica already, and no index for [`Self::score`].
     pub(super) fn caught_up(store: &Store) -> Self {
         let mut scorer = Self::new(store);
-        scorer.replica = DeltaBuiltIndexModel::from_snapshot(&store.state());
+        scorer.replica = Replica::from_snapshot(&store.state());
         scorer.advance(store.watched.revision());
         scorer.watch = store.watched.watch(scorer.revision);
         scorer
@@ -233,7 +233,7 @@ impl Scorer {
 
     fn load(&mut self, snapshot: &[Arc<[Delta]>]) {
         let index = PrefixIndex::new(IndexLimits::default());
-        self.replica = DeltaBuiltIndexModel::default();
+        self.replica = Replica::default();
 
         for delta in snapshot.iter().flat_map(|piece| piece.iter()) {
             index.apply(delta);

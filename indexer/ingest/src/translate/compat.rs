@@ -5,7 +5,7 @@
 
 use proto_model::Change;
 
-use super::{SharedTranslatorResources, Translator};
+use super::{TranslateContext, Translator};
 use crate::findings::{FindingKind, FindingText};
 use crate::translate::pending::PendingMessage;
 
@@ -14,7 +14,7 @@ impl Translator {
     pub(super) fn withhold_from_older_readers(
         &self,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let is_in_group = |change: &Change| matches!(change, Change::StoredInGroup(_));
         let has_new_space = pending

@@ -7,7 +7,7 @@ use proto_model::{
 
 use super::hashed::{HashedEvent, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 use super::placement::SparseBlockStoredEvent;
-use super::{SharedTranslatorResources, Translator};
+use super::{TranslateContext, Translator};
 use crate::translate::pending::PendingMessage;
 
 impl Translator {
@@ -17,7 +17,7 @@ impl Translator {
         store: HashedStoreEvent,
         needs: GroupNeeds,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let group = CacheGroup {
             number: store.kind.group.number,

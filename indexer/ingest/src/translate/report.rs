@@ -7,7 +7,7 @@ use proto_model::{
 
 use super::hash_check::{EngineHashVerifier, HashVerdict};
 use super::hash_settings::HashComparison;
-use super::{SharedTranslatorResources, Translator};
+use super::{TranslateContext, Translator};
 use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
 use crate::findings::{FindingKind, FindingText};
 
@@ -15,7 +15,7 @@ impl Translator {
     pub(super) fn report_unreadable(
         &mut self,
         problem: &dyn std::error::Error,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         self.unreadable += 1;
         self.report(FindingKind::Unreadable, context, || FindingText {
@@ -27,7 +27,7 @@ impl Translator {
         });
     }
 
-    pub(super) fn report_too_old(&self, context: &SharedTranslatorResources) {
+    pub(super) fn report_too_old(&self, context: &TranslateContext) {
         self.report(FindingKind::EngineTooOld, context, || FindingText {
             seen: "blocks named by their own tokens alone, as by SGLang 0.5.5 and older".to_owned(),
             expected: "hashes that cover the whole prefix".to_owned(),
@@ -38,7 +38,7 @@ impl Translator {
     }
 
     /// `was_short` says that offloaded blocks expired early before this message.
-    pub(super) fn report_early_expiry(&self, was_short: bool, context: &SharedTranslatorResources) {
+    pub(super) fn report_early_expiry(&self, was_short: bool, context: &TranslateContext) {
         let kind = FindingKind::ExpiredEarly;
         match self.offloaded.exceeded_share() {
             Some((medium, share)) => self.report(kind, context, || FindingText {
@@ -54,7 +54,7 @@ impl Translator {
     }
 
     /// Compares the block size with the configured one.
-    pub(super) fn compare_block_size(&self, seen: u32, context: &SharedTranslatorResources) {
+    pub(super) fn compare_block_size(&self, seen: u32, context: &TranslateContext) {
         let Some(expected) = self.model.block_size.filter(|expected| *expected != seen) else {
             return;
         };
@@ -72,7 +72,7 @@ impl Translator {
         &mut self,
         event: &BlockStored,
         blocks: &mut [StoredBlock],
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let Some(check) = &mut self.check else {
             return;
@@ -122,7 +122,7 @@ impl Translator {
         &mut self,
         hash: EngineHash,
         first_tokens: &[u32],
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         if !self.model.has_sglang_keys()
             || self.hashes_verified
@@ -142,7 +142,7 @@ impl Translator {
 
     /// One matching first block proves the settings. A later mismatch concerns only some prompts,
     /// such as those of one adapter, and must not cost the whole engine its trust.
-    fn note_verified_hashes(&mut self, context: &SharedTranslatorResources) {
+    fn note_verified_hashes(&mut self, context: &TranslateContext) {
         if !self.hashes_verified {
             self.hashes_verified = true;
             context
@@ -151,7 +151,7 @@ impl Translator {
         }
     }
 
-    fn report_other_hashes(&self, context: &SharedTranslatorResources) {
+    fn report_other_hashes(&self, context: &TranslateContext) {
         if self.hashes_verified || self.model.profile != Profile::Engine {
             return;
         }
@@ -172,7 +172,7 @@ impl Translator {
         &self,
         event: &BlockStored,
         chunk: BlockWithTokens<'_>,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) -> bool {
         let is_first =
             event.parent_block_hash.is_none() && event.block_hashes.first() == Some(&chunk.hash);
@@ -195,7 +195,7 @@ impl Translator {
         event: &BlockStored,
         chunk: BlockWithTokens<'_>,
         expected: EngineHash,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         if event.lora_name.is_none() && event.lora_id.is_none() {
             self.report_other_hashes(context);
@@ -240,7 +240,7 @@ impl Translator {
 
     /// If the engine hashes another number of tokens after each block than the rules say, profile
     /// `engine` would find none of its blocks.
-    fn compare_lookahead(&self, seen: u32, context: &SharedTranslatorResources) {
+    fn compare_lookahead(&self, seen: u32, context: &TranslateContext) {
         let Some(hasher) = &self.model.hasher else {
             return;
         };
@@ -263,7 +263,7 @@ impl Translator {
         space: &KeySpace,
         StoredBlock { hash, local }: StoredBlock,
         tokens: &[u32],
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let scope = space.scope().0;
         let mut first_blocks = context.first_blocks.lock();
@@ -310,7 +310,7 @@ impl Translator {
     pub(super) fn report(
         &self,
         kind: FindingKind,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
         describe: impl FnOnce() -> FindingText,
     ) {
         context.findings.add(kind, &self.subject, describe);

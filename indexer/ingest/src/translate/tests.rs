@@ -16,15 +16,15 @@ mod placement;
 mod tiers;
 mod unknown_fields;
 
-fn context() -> SharedTranslatorResources {
+fn context() -> TranslateContext {
     context_with(HashSettingsProbe::default())
 }
 
-fn context_with(probe: HashSettingsProbe) -> SharedTranslatorResources {
+fn context_with(probe: HashSettingsProbe) -> TranslateContext {
     let metrics = IngestMetrics::register(&mut Registry::default());
     let findings = Findings::new(10, metrics.findings.clone());
     let offloaded = OffloadedLimits::new(MediumLifetimes::default(), 1 << 20);
-    SharedTranslatorResources::new(findings, metrics, probe, offloaded)
+    TranslateContext::new(findings, metrics, probe, offloaded)
 }
 
 fn translator(address: &str, config: ModelSettings) -> Translator {
@@ -59,7 +59,7 @@ fn stored(hashes: &[u64], tokens: u32) -> BlockStored {
 /// Translates a message with these events.
 fn run(
     translator: &mut Translator,
-    context: &SharedTranslatorResources,
+    context: &TranslateContext,
     sequence: u64,
     events: &[DecodedItem<'_>],
 ) -> PendingMessage {
@@ -78,14 +78,14 @@ fn run(
 
 fn one(
     translator: &mut Translator,
-    context: &SharedTranslatorResources,
+    context: &TranslateContext,
     event: BlockStored,
 ) -> PendingMessage {
     run(translator, context, 3, &[DecodedItem::Stored(&event)])
 }
 
 /// One that has seen an engine's first message.
-fn translator_from_start(context: &SharedTranslatorResources) -> Translator {
+fn translator_from_start(context: &TranslateContext) -> Translator {
     let mut translator = translator("e", ModelSettings::new("m"));
     run(&mut translator, context, 0, &[]);
     translator

@@ -1,7 +1,7 @@
 //! Findings about events of an offload tier that are left out.
 
 use super::hashed::StoreEventAttributes;
-use super::{SharedTranslatorResources, Translator};
+use super::{TranslateContext, Translator};
 use crate::decode::{EventError, InvalidTierEvent};
 use crate::findings::{FindingKind, FindingText};
 
@@ -24,7 +24,7 @@ impl Translator {
         &self,
         kind: &StoreEventAttributes,
         problem: TierProblem,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         self.report(FindingKind::OddTier, context, || problem.describe(kind));
     }
@@ -33,7 +33,7 @@ impl Translator {
         &self,
         error: &EventError,
         tier: InvalidTierEvent,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         self.report(FindingKind::OddTier, context, || {
             let effect = match tier.medium {

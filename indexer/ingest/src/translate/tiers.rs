@@ -14,7 +14,7 @@ use proto_model::{Change, EngineHash, Extras, GroupNeeds, Medium, MediumSet, Pro
 use super::hashed::{HashedMessage, HashedStoreEvent, StoreEventAttributes, StoredBlocks};
 use super::lmcache::UNNAMED_PARENT;
 use super::tier_findings::TierProblem;
-use super::{SharedTranslatorResources, Translator};
+use super::{TranslateContext, Translator};
 use crate::decode::EventError;
 use crate::translate::pending::PendingMessage;
 
@@ -91,7 +91,7 @@ impl Translator {
         &mut self,
         store: HashedStoreEvent,
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let kind = store.kind.clone();
         let events = store.events;
@@ -114,7 +114,7 @@ impl Translator {
         &mut self,
         errors: &[EventError],
         pending: &mut PendingMessage,
-        context: &SharedTranslatorResources,
+        context: &TranslateContext,
     ) {
         let changes = &mut pending.message.changes;
         let mut emptied = MediumSet::EMPTY;

@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 
 use proto_model::{EngineHash, Medium, Trust, tier_hash};
 
-use crate::learning_state::{MissedEventRecovery, QuestionKind, Revalidation, RevalidationKind};
+use crate::learning_state::{LearningState, QuestionKind, Revalidation, RevalidationKind};
 use crate::limits::StateLimits;
 use crate::publisher::{BorrowedIndexFields, PublisherState};
 use crate::table::UncertaintyFlags;
 
-impl MissedEventRecovery {
+impl LearningState {
     fn take_finished_revalidation(&mut self) -> Option<Revalidation> {
         let index = self.revalidations.iter().position(|revalidation| {
             revalidation.has_wrapped

@@ -22,7 +22,7 @@ const SCATTERED_RUNS: usize = 3;
 
 /// At most [`PREFETCHED_BLOCKS`] blocks, each the child of the one before.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ChainSegment<'a> {
+pub(crate) struct Stretch<'a> {
     pub(crate) blocks: &'a [Block],
     /// The first block's parent, as for [`BlockTable::insert`].
     pub(crate) parent: Option<SlotId>,
@@ -69,8 +69,8 @@ impl BlockTable {
 
     /// Makes the leading blocks whose hash and key are new members, with one copy in the first
     /// column. Returns their number.
-    pub(crate) fn add_stretch(&mut self, stretch: ChainSegment<'_>) -> usize {
-        let ChainSegment {
+    pub(crate) fn add_stretch(&mut self, stretch: Stretch<'_>) -> usize {
+        let Stretch {
             blocks,
             mut parent,
             space,

@@ -16,7 +16,7 @@ fn store(table: &mut BlockTable, mut parent: Option<u64>, numbers: std::ops::Ran
     let mut following = blocks.len();
     for blocks in blocks.chunks(PREFETCHED_BLOCKS) {
         following -= blocks.len();
-        let added = table.add_stretch(ChainSegment {
+        let added = table.add_stretch(Stretch {
             blocks,
             parent: parent.and_then(|hash| table.find(hash)),
             space: 0,

@@ -17,7 +17,7 @@ const SEED: u64 = 0x6b76_7261_6865_6164;
 pub(super) const KEY: &[u8] = b"head";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RootRecord {
+pub(super) struct Head {
     pub(super) node: NodeId,
     pub(super) identity: DirectoryId,
     pub(super) cluster: Option<ClusterId>,
@@ -56,7 +56,7 @@ impl StoredSnapshot {
     }
 }
 
-impl RootRecord {
+impl Head {
     pub(super) fn of(node: NodeId) -> Self {
         Self {
             node,
@@ -85,7 +85,7 @@ impl RootRecord {
 /// The readers' view of the durable data.
 #[derive(Debug)]
 pub(super) struct DurableLogView {
-    pub(super) head: RootRecord,
+    pub(super) head: Head,
     /// The last entry that openraft has reported as committed.
     pub(super) committed: Option<LogId<NodeId>>,
     pub(super) index: LogEntryIndex,
@@ -100,27 +100,27 @@ mod tests {
 
     #[test]
     fn head_encoding_matches_format_3() {
-        let head = RootRecord {
+        let head = Head {
             identity: DirectoryId(5),
             cluster: Some(ClusterId(7)),
             write: 9,
             vote: Some(Vote::new(2, 1)),
             first: 4,
             last: Some(LogId::new(CommittedLeaderId::new(2, 1), 6)),
-            ..RootRecord::of(3)
+            ..Head::of(3)
         };
 
         let bytes = head.encode().expect("plain data");
 
         let expected = [3, 5, 1, 7, 9, 1, 2, 1, 0, 0, 4, 1, 2, 1, 6, 0, 0];
         assert_eq!(bytes[8..], expected);
-        assert_eq!(RootRecord::decode(&bytes), Some(head));
+        assert_eq!(Head::decode(&bytes), Some(head));
     }
 
     #[test]
     fn head_encoding_with_snapshot_matches_format_3() {
         let (meta, meta_bytes) = golden::snapshot_meta();
-        let head = RootRecord {
+        let head = Head {
             identity: DirectoryId(5),
             purged: Some(golden::log_id(4)),
             committed: Some(golden::log_id(8)),
@@ -132,7 +132,7 @@ mod tests {
                 generation: 22,
                 chunks: 23,
             }),
-            ..RootRecord::of(3)
+            ..Head::of(3)
         };
 
         let bytes = head.encode().expect("plain data");
@@ -143,6 +143,6 @@ mod tests {
             &[1, 7, 20, 21, 22, 23],
         ];
         assert_eq!(bytes[8..], expected.concat());
-        assert_eq!(RootRecord::decode(&bytes), Some(head));
+        assert_eq!(Head::decode(&bytes), Some(head));
     }
 }

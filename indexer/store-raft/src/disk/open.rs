@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 
 use super::database::{Database, SNAPSHOTS, SledDatabase, SledTreeId};
 use super::error::{OpenError, io_error};
-use super::head::{self, DurableLogView, RootRecord, StoredSnapshot};
+use super::head::{self, DurableLogView, Head, StoredSnapshot};
 use super::index::LogEntryIndex;
 use super::marker::{self, MarkerFile, sync_directory};
 use super::scan::LogScan;
@@ -149,7 +149,7 @@ impl DirectoryOpener<'_> {
     }
 
     fn first_head(&self, database: &dyn Database) -> Result<(), OpenError> {
-        let head = RootRecord::of(self.node).encode();
+        let head = Head::of(self.node).encode();
         let head = head.map_err(|error| self.damaged(error))?;
         let written = database.insert(SledTreeId::Node, head::KEY, head);
         written.map_err(|error| self.sled_error(&error))
@@ -214,12 +214,12 @@ impl DirectoryOpener<'_> {
             .map_err(|_| self.damaged("the database cannot be read"))
     }
 
-    fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<RootRecord, OpenError> {
+    fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<Head, OpenError> {
         let read = self.catching_panics(|| database.get(SledTreeId::Node, head::KEY))?;
         let bytes = read.map_err(|error| self.sled_error(&error))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
-        let head = RootRecord::decode(&bytes)
-            .ok_or_else(|| self.damaged("the check of the head is wrong"))?;
+        let head =
+            Head::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
 
         if head.node != self.node {
             return Err(OpenError::Node {
@@ -254,7 +254,7 @@ impl DirectoryOpener<'_> {
     fn log(
         &self,
         database: &dyn Database,
-        head: &RootRecord,
+        head: &Head,
     ) -> Result<(LogEntryIndex, LogSlotAllocator), OpenError> {
         let scan = self.catching_panics(|| LogScan::read(database, head))?;
         let scan = scan.map_err(|what| self.damaged(what))?;
@@ -278,7 +278,7 @@ impl DirectoryOpener<'_> {
     fn remove_other_snapshots(
         &self,
         database: &dyn Database,
-        head: &RootRecord,
+        head: &Head,
     ) -> Result<(), OpenError> {
         let active_file = head.snapshot.as_ref().and_then(StoredSnapshot::file);
         if active_file.is_some_and(|generation| database.open_file(generation).is_err()) {

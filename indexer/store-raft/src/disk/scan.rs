@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::database::{Database, SledTreeId};
-use super::head::RootRecord;
+use super::head::Head;
 use super::index::{EntrySlots, LogEntryIndex};
 use super::log::read_slots;
 use super::record::LogEntryPiece;
@@ -31,7 +31,7 @@ struct ScannedLogEntry {
 
 impl LogScan {
     /// Reads every slot, and checks that every entry from the head's first to its last is complete.
-    pub(super) fn read(database: &dyn Database, head: &RootRecord) -> Result<Self, String> {
+    pub(super) fn read(database: &dyn Database, head: &Head) -> Result<Self, String> {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
         let end = next_index(head.last.as_ref());
@@ -84,10 +84,7 @@ impl ScannedLogEntry {
     }
 }
 
-fn index_of(
-    entries: BTreeMap<u64, ScannedLogEntry>,
-    head: &RootRecord,
-) -> Result<LogEntryIndex, String> {
+fn index_of(entries: BTreeMap<u64, ScannedLogEntry>, head: &Head) -> Result<LogEntryIndex, String> {
     let mut index = LogEntryIndex::default();
     let mut next = head.first;
     for (log_index, found) in entries {
@@ -109,11 +106,7 @@ fn index_of(
 }
 
 /// Checks that the last entry has the log id that the head names.
-fn check_last(
-    database: &dyn Database,
-    index: &LogEntryIndex,
-    head: &RootRecord,
-) -> Result<(), String> {
+fn check_last(database: &dyn Database, index: &LogEntryIndex, head: &Head) -> Result<(), String> {
     let Some(last) = head.last else {
         return Ok(());
     };

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use super::NodeDisk;
 use super::database::{Database, SledTreeId};
 use super::error::DiskError;
-use super::head::{self, DurableLogView, RootRecord};
+use super::head::{self, DurableLogView, Head};
 use super::index::EntrySlots;
 use super::record::{encode, pieces};
 use super::slots::LogSlotAllocator;
@@ -41,7 +41,7 @@ use crate::types::{NodeId, TypeConfig, next_index};
 #[derive(Debug)]
 pub(super) struct DiskWriter {
     pub(super) database: Arc<dyn Database>,
-    pub(super) head: RootRecord,
+    pub(super) head: Head,
     pub(super) slots: LogSlotAllocator,
     pub(super) memory: Arc<Mutex<DurableLogView>>,
     pub(super) tail_bytes: usize,

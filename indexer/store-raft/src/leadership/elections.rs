@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::keep_alive::{leader_alive_at, waited_for_disk_at};
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::{NodeId, jitter};
@@ -46,7 +46,7 @@ pub(crate) enum PreVoteAnswer {
 }
 
 /// Campaigns whenever no leader is heard, until the node stops.
-pub(crate) async fn campaign(cluster: LocalRaftHandle) {
+pub(crate) async fn campaign(cluster: RaftCluster) {
     let settings = &cluster.settings.tuning;
     let spread = settings.election_timeout_max - settings.election_timeout_min;
     // The start counts as a leader's message, so that a restart triggers no election.
@@ -85,14 +85,14 @@ pub(crate) async fn campaign(cluster: LocalRaftHandle) {
 }
 
 /// The latest of a leader's last message, this node's last long write, and the timer's start.
-fn silent_since(cluster: &LocalRaftHandle, timer_started_at: Instant) -> Instant {
+fn silent_since(cluster: &RaftCluster, timer_started_at: Instant) -> Instant {
     match leader_alive_at(cluster).max(waited_for_disk_at(cluster)) {
         Some(heard_at) => heard_at.max(timer_started_at),
         None => timer_started_at,
     }
 }
 
-fn can_campaign(cluster: &LocalRaftHandle) -> bool {
+fn can_campaign(cluster: &RaftCluster) -> bool {
     !cluster.leads()
         && !cluster.health.appends_paused()
         && !cluster.health.removed()
@@ -104,7 +104,7 @@ fn can_campaign(cluster: &LocalRaftHandle) -> bool {
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
 pub(crate) fn reply_to_pre_vote(
-    cluster: &LocalRaftHandle,
+    cluster: &RaftCluster,
     last: Option<LogId<NodeId>>,
 ) -> PreVoteAnswer {
     let lease = cluster.settings.tuning.election_timeout_min;
@@ -122,7 +122,7 @@ pub(crate) fn reply_to_pre_vote(
 }
 
 /// Whether a majority would vote for this node.
-async fn pre_vote(cluster: &LocalRaftHandle) -> bool {
+async fn pre_vote(cluster: &RaftCluster) -> bool {
     let last = cluster.last_log();
     let limit = cluster.settings.tuning.election_timeout_min / 2;
 
@@ -148,7 +148,7 @@ async fn pre_vote(cluster: &LocalRaftHandle) -> bool {
 }
 
 /// The members that answer, this node included.
-pub(crate) async fn answering(cluster: &LocalRaftHandle) -> BTreeSet<NodeId> {
+pub(crate) async fn answering(cluster: &RaftCluster) -> BTreeSet<NodeId> {
     let limit = cluster.settings.tuning.election_timeout_max * 2;
     let asked = cluster
         .others()
@@ -161,13 +161,13 @@ pub(crate) async fn answering(cluster: &LocalRaftHandle) -> BTreeSet<NodeId> {
 
 /// Whether the member answers from the directory that it was added with. A pre-vote for an empty log
 /// checks that, changes nothing, and is known to every release.
-pub(super) async fn answers(cluster: &LocalRaftHandle, member: &Member, limit: Duration) -> bool {
+pub(super) async fn answers(cluster: &RaftCluster, member: &Member, limit: Duration) -> bool {
     ask(cluster, member, None, limit).await.is_ok()
 }
 
 /// Sends one pre-vote request. `Canvass` is the released name of that call.
 async fn ask(
-    cluster: &LocalRaftHandle,
+    cluster: &RaftCluster,
     voter: &Member,
     last: Option<LogId<NodeId>>,
     limit: Duration,
@@ -181,7 +181,7 @@ async fn ask(
 /// The receiving side of a leadership transfer: campaigns as soon as this node's log is as long as
 /// the leader's.
 pub(crate) async fn take_over(
-    cluster: &LocalRaftHandle,
+    cluster: &RaftCluster,
     from: NodeId,
     last: Option<LogId<NodeId>>,
 ) -> Result<(), Status> {

@@ -20,7 +20,7 @@ use openraft::Vote;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::NodeId;
@@ -30,7 +30,7 @@ use crate::types::NodeId;
 const LONG_WRITE: Duration = Duration::from_millis(50);
 
 /// Sends keep-alives whenever they are due, until the node stops.
-pub(crate) async fn send_keep_alives(cluster: LocalRaftHandle) {
+pub(crate) async fn send_keep_alives(cluster: RaftCluster) {
     loop {
         let next_at = Instant::now() + cluster.settings.tuning.heartbeat_interval;
         send_if_due(&cluster).await;
@@ -39,20 +39,20 @@ pub(crate) async fn send_keep_alives(cluster: LocalRaftHandle) {
 }
 
 /// When a leader or candidate, which may be this node, was last known to be alive.
-pub(super) fn leader_alive_at(cluster: &LocalRaftHandle) -> Option<Instant> {
+pub(super) fn leader_alive_at(cluster: &RaftCluster) -> Option<Instant> {
     let health = &cluster.health;
     let heard_at = health.leader_heard_at().max(health.keep_alive_at());
     heard_at.max(own_vote(cluster).and_then(|_| waited_for_disk_at(cluster)))
 }
 
 /// This node's vote, if it leads or campaigns.
-fn own_vote(cluster: &LocalRaftHandle) -> Option<Vote<NodeId>> {
+fn own_vote(cluster: &RaftCluster) -> Option<Vote<NodeId>> {
     let vote = cluster.client.disk.latest_vote();
     vote.filter(|vote| vote.leader_id().node_id == cluster.settings.node_id)
 }
 
 /// The last moment of a long write, or the moment at which the running one began to hang.
-pub(super) fn waited_for_disk_at(cluster: &LocalRaftHandle) -> Option<Instant> {
+pub(super) fn waited_for_disk_at(cluster: &RaftCluster) -> Option<Instant> {
     if let Some(hung_for) = cluster.fsyncs().hung_for() {
         return Instant::now().checked_sub(hung_for - HUNG_FSYNC);
     }
@@ -64,7 +64,7 @@ pub(super) fn waited_for_disk_at(cluster: &LocalRaftHandle) -> Option<Instant> {
         .max()
 }
 
-async fn send_if_due(cluster: &LocalRaftHandle) {
+async fn send_if_due(cluster: &RaftCluster) {
     let interval = cluster.settings.tuning.heartbeat_interval;
     if waited_for_disk_at(cluster).is_some_and(|waited_at| waited_at.elapsed() < interval) {
         exchange_keep_alives(cluster).await;
@@ -73,7 +73,7 @@ async fn send_if_due(cluster: &LocalRaftHandle) {
 
 /// Sends keep-alives if this node leads or campaigns. Returns the latest fsync of each voter that
 /// answers within a heartbeat.
-pub(super) async fn exchange_keep_alives(cluster: &LocalRaftHandle) -> BTreeMap<NodeId, Duration> {
+pub(super) async fn exchange_keep_alives(cluster: &RaftCluster) -> BTreeMap<NodeId, Duration> {
     let Some(vote) = own_vote(cluster) else {
         return BTreeMap::new();
     };
@@ -86,7 +86,7 @@ pub(super) async fn exchange_keep_alives(cluster: &LocalRaftHandle) -> BTreeMap<
 }
 
 async fn send(
-    cluster: &LocalRaftHandle,
+    cluster: &RaftCluster,
     voter: &Member,
     vote: Vote<NodeId>,
 ) -> Result<Duration, Status> {
@@ -97,7 +97,7 @@ async fn send(
 }
 
 /// Takes a keep-alive, unless its sender has been superseded. Returns this node's latest fsync.
-pub(crate) fn reply_to_keep_alive(cluster: &LocalRaftHandle, vote: Vote<NodeId>) -> Duration {
+pub(crate) fn reply_to_keep_alive(cluster: &RaftCluster, vote: Vote<NodeId>) -> Duration {
     if Some(vote) >= cluster.client.disk.latest_vote() {
         cluster.health.hear_keep_alive();
     }

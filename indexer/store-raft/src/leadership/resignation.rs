@@ -15,7 +15,7 @@ use openraft::{CommittedLeaderId, LogId, ServerState, Vote};
 use tokio::time::sleep;
 
 use super::elections::answers;
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::health::millis;
 use crate::types::NodeId;
 
@@ -24,7 +24,7 @@ use crate::types::NodeId;
 const NOBODY: NodeId = 0;
 
 /// Checks the quorum whenever this node leads, until the node stops.
-pub(crate) async fn check_quorum(cluster: LocalRaftHandle) {
+pub(crate) async fn check_quorum(cluster: RaftCluster) {
     loop {
         sleep(cluster.settings.tuning.heartbeat_interval).await;
         let Some(term) = term_as_leader(&cluster) else {
@@ -40,20 +40,20 @@ pub(crate) async fn check_quorum(cluster: LocalRaftHandle) {
     }
 }
 
-fn term_as_leader(cluster: &LocalRaftHandle) -> Option<u64> {
+fn term_as_leader(cluster: &RaftCluster) -> Option<u64> {
     let metrics = cluster.raft.server_metrics();
     let metrics = metrics.borrow();
     (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
 }
 
 /// Whether a majority has acknowledged a message of this leader within an election timeout.
-fn is_acknowledged(cluster: &LocalRaftHandle) -> bool {
+fn is_acknowledged(cluster: &RaftCluster) -> bool {
     let limit_ms = millis(cluster.settings.tuning.election_timeout_min);
     let age_ms = cluster.health.quorum_age_ms();
     age_ms.is_some_and(|age_ms| age_ms <= limit_ms)
 }
 
-async fn majority_answers(cluster: &LocalRaftHandle) -> bool {
+async fn majority_answers(cluster: &RaftCluster) -> bool {
     let limit = cluster.settings.tuning.election_timeout_max;
     let voters = cluster.other_voters().into_iter();
     let asked =
@@ -74,7 +74,7 @@ async fn majority_answers(cluster: &LocalRaftHandle) -> bool {
 
 /// Ends this node's leadership of `term`. openraft refuses if the node has reached a later term, and
 /// during the first election timeout of a leadership.
-async fn resign(cluster: &LocalRaftHandle, term: u64) {
+async fn resign(cluster: &RaftCluster, term: u64) {
     let next_term = term + 1;
     // A vote is granted only to a log that is at least as long as this node's.
     let longer_log = LogId::new(CommittedLeaderId::new(next_term, NOBODY), 0);

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::keep_alive::exchange_keep_alives;
 use super::transfer::LeadershipTransfer;
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::health::millis;
 use crate::types::NodeId;
 
@@ -61,7 +61,7 @@ pub(crate) async fn yield_to_faster_disks(transfer: Arc<LeadershipTransfer>) {
     }
 }
 
-async fn faster_successor(cluster: &LocalRaftHandle) -> Option<NodeId> {
+async fn faster_successor(cluster: &RaftCluster) -> Option<NodeId> {
     // When all disks recover, the typical time is still high.
     let own = cluster.fsyncs().typical().min(cluster.fsyncs().latest());
     if own < SLOW_FSYNC || !cluster.leads() || cluster.health.appends_paused() {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use tonic::Status;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::proposals::ProposalQueue;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
@@ -25,7 +25,7 @@ use crate::types::NodeId;
 const ELECTION_WRITES: u32 = 6;
 
 pub(crate) struct LeadershipTransfer {
-    pub(crate) cluster: LocalRaftHandle,
+    pub(crate) cluster: RaftCluster,
     pub(crate) proposals: Arc<ProposalQueue>,
 }
 
@@ -127,7 +127,7 @@ impl LeadershipTransfer {
 }
 
 /// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.
-struct AppendPauseGuard<'a>(&'a LocalRaftHandle);
+struct AppendPauseGuard<'a>(&'a RaftCluster);
 
 impl<'a> AppendPauseGuard<'a> {
     fn begin(transfer: &'a LeadershipTransfer) -> Self {

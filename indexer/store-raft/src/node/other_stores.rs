@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::node::Node;
 use crate::rpc::client::Member;
 use crate::types::{ClusterId, NODES_MAX};
@@ -50,7 +50,7 @@ pub(crate) struct SplitBrainDetector {
 
 impl SplitBrainDetector {
     /// Remembers the sender if it is of another store, and asks for this node by its id.
-    pub(crate) fn note_caller(&self, cluster: &LocalRaftHandle, header: &RaftHeader) {
+    pub(crate) fn note_caller(&self, cluster: &RaftCluster, header: &RaftHeader) {
         let is_for_this_node = header.to == cluster.settings.node_id;
         if !is_for_this_node || !is_other_store(cluster, header.cluster) {
             return;
@@ -146,10 +146,7 @@ async fn ask_named_nodes(node: &Node) -> (Vec<StoreNode>, Vec<StoreNode>) {
 
 /// The reports of the nodes at these addresses that are of another store. The calls name no node id,
 /// so that they cause no calls in return.
-async fn ask_other_stores(
-    cluster: &LocalRaftHandle,
-    addresses: BTreeSet<String>,
-) -> Vec<StoreNode> {
+async fn ask_other_stores(cluster: &RaftCluster, addresses: BTreeSet<String>) -> Vec<StoreNode> {
     let asked = addresses.into_iter().map(|address| async move {
         let report = cluster.client.inspect(&Member::at(0, &address)).await;
         report.ok()
@@ -161,13 +158,13 @@ async fn ask_other_stores(
         .collect()
 }
 
-fn is_other_store(cluster: &LocalRaftHandle, theirs: Option<u64>) -> bool {
+fn is_other_store(cluster: &RaftCluster, theirs: Option<u64>) -> bool {
     let both = cluster.health.cluster().zip(theirs);
     both.is_some_and(|(own, theirs)| own.0 != theirs)
 }
 
 /// A caller may also have asked because of a mistyped `join`, which must not stop a store.
-fn names_this_node(cluster: &LocalRaftHandle, report: &StoreNode) -> bool {
+fn names_this_node(cluster: &RaftCluster, report: &StoreNode) -> bool {
     let settings = &cluster.settings;
     [&report.addresses, &report.peers]
         .iter()

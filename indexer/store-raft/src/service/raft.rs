@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::health::millis;
 use crate::leadership::elections::{reply_to_pre_vote, take_over};
 use crate::leadership::keep_alive::reply_to_keep_alive;
@@ -384,7 +384,7 @@ impl RaftService {
         head: SnapshotHead,
         pieces: Streaming<RaftSnapshotPiece>,
     ) -> Result<SnapshotResponse<NodeId>, Status> {
-        let LocalRaftHandle { raft, health, .. } = &self.node.cluster;
+        let RaftCluster { raft, health, .. } = &self.node.cluster;
         let vote = raft.server_metrics().borrow().vote;
         if vote > head.vote {
             // The sender no longer leads.

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use indexer_store::grpc::ClusterIdInterceptor;
+use indexer_store::grpc::ExpectedStore;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -16,7 +16,7 @@ use tonic::server::NamedService;
 
 use crate::health::NodeHealth;
 
-/// A service that checks each call's [`ClusterIdInterceptor`], and names its own store in each response.
+/// A service that checks each call's [`ExpectedStore`], and names its own store in each response.
 #[derive(Debug, Clone)]
 pub struct StoreIdCheckMiddleware<S> {
     pub(crate) service: S,
@@ -47,7 +47,7 @@ where
             return Box::pin(self.service.call(request));
         };
 
-        if let Some(expected) = request.headers().get(ClusterIdInterceptor::KEY)
+        if let Some(expected) = request.headers().get(ExpectedStore::KEY)
             && *expected != own
         {
             let refusal = Status::unavailable(format!(
@@ -58,9 +58,7 @@ where
         }
 
         Box::pin(self.service.call(request).map_ok(|mut response| {
-            response
-                .headers_mut()
-                .insert(ClusterIdInterceptor::KEY, own);
+            response.headers_mut().insert(ExpectedStore::KEY, own);
             response
         }))
     }

@@ -12,14 +12,14 @@ use proto_model::Revision;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Violation;
-use super::fleet::{Members, SimulatedRaftCluster};
+use super::fleet::{Fleet, Members};
 use super::host::world;
 use crate::rpc::wire;
 use crate::store::RaftStore;
 use crate::types::{DirectoryId, NodeId};
 
 #[derive(Default)]
-pub(super) struct InvariantChecker {
+pub(super) struct Checks {
     /// The newest membership that any node has applied.
     pub(super) committed: Members,
     /// The directories that have applied a membership with themselves in it.
@@ -37,7 +37,7 @@ pub(super) struct InvariantChecker {
     pub(super) corrupted: Option<NodeId>,
 }
 
-impl InvariantChecker {
+impl Checks {
     pub(super) fn note_members(&mut self, store: &RaftStore) {
         let applied = store.node.machine.membership();
         let own = Some(store.node.machine.disk.identity());
@@ -120,7 +120,7 @@ impl InvariantChecker {
     }
 }
 
-impl SimulatedRaftCluster {
+impl Fleet {
     pub(super) fn check(&mut self) -> Result<(), Violation> {
         if let Some(panic) = world().panic.lock().take() {
             return Err(panic);

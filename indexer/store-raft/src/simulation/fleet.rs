@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::Violation;
-use super::checks::InvariantChecker;
+use super::checks::Checks;
 use super::disk::{DISK_ERROR, MountedVolume, PendingDiskFault, Volume};
 use super::host::world;
 use super::operator::Operator;
@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(250);
 
 pub(super) type Members = StoredMembership<NodeId, RaftNode>;
 
-pub(super) struct SimulatedRaftCluster {
+pub(super) struct Fleet {
     /// Draws the schedule.
     pub(super) random: SmallRng,
     /// Never shrinks, so that an index names a machine.
@@ -38,7 +38,7 @@ pub(super) struct SimulatedRaftCluster {
     pub(super) with_peers: bool,
     pub(super) operator: Operator,
     pub(super) writer: Arc<Mutex<Writer>>,
-    pub(super) checks: InvariantChecker,
+    pub(super) checks: Checks,
     /// What all nodes have in common.
     pub(super) settings: RaftSettings,
     addresses_used: u64,
@@ -72,7 +72,7 @@ pub(super) struct Process {
     pub(super) mount: Arc<MountedVolume>,
 }
 
-impl SimulatedRaftCluster {
+impl Fleet {
     /// A fleet without machines, and its writer.
     pub(super) fn drawn(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
@@ -98,7 +98,7 @@ impl SimulatedRaftCluster {
             machines: Vec::new(),
             operator: Operator::default(),
             writer,
-            checks: InvariantChecker::default(),
+            checks: Checks::default(),
             settings,
             addresses_used: 0,
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom;
 
 use super::Violation;
-use super::fleet::{Members, SimulatedRaftCluster};
+use super::fleet::{Fleet, Members};
 use super::host::world;
 use super::operator::{Command, NodeRemovalStatus};
 use super::schedule::calm;
@@ -26,8 +26,8 @@ const LIMIT: Duration = Duration::from_secs(40);
 /// How long the operator waits before looking for wrong addresses.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
-    let idle = |fleet: &SimulatedRaftCluster| !fleet.operator.is_busy();
+pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
+    let idle = |fleet: &Fleet| !fleet.operator.is_busy();
     fleet.wait(LIMIT * 10, idle).await?;
     for machine in &mut fleet.machines {
         machine.trap = None;
@@ -39,8 +39,7 @@ pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violatio
     leave_a_bare_majority(fleet).await?;
     let messages = fleet.writer.lock().acknowledged.len() + 2;
     fleet.writer.lock().limit = messages;
-    let appended =
-        |fleet: &SimulatedRaftCluster| fleet.writer.lock().acknowledged.len() == messages;
+    let appended = |fleet: &Fleet| fleet.writer.lock().acknowledged.len() == messages;
     if !await_with_addresses(fleet, appended).await? {
         return Err("a majority of the voters acknowledges no append".to_owned());
     }
@@ -59,7 +58,7 @@ pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violatio
     running.try_for_each(|(index, store)| checks.check_state(index, store, &acknowledged))
 }
 
-async fn start_all(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
+async fn start_all(fleet: &mut Fleet) -> Result<(), Violation> {
     let current = fleet.current();
     for index in current.values() {
         if !fleet.running().any(|(running, _)| running == *index) {
@@ -70,7 +69,7 @@ async fn start_all(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
 }
 
 /// Heals the network, and kills voters for as long as a majority is left, the leader first.
-async fn leave_a_bare_majority(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
+async fn leave_a_bare_majority(fleet: &mut Fleet) -> Result<(), Violation> {
     let leader = fleet.leader().map(|(index, _)| index);
     // Nodes that are down show their memberships, but learn nothing meanwhile.
     calm();
@@ -113,11 +112,7 @@ async fn leave_a_bare_majority(fleet: &mut SimulatedRaftCluster) -> Result<(), V
     Ok(())
 }
 
-pub(super) fn has_majority(
-    fleet: &SimulatedRaftCluster,
-    members: &Members,
-    up: &BTreeSet<usize>,
-) -> bool {
+pub(super) fn has_majority(fleet: &Fleet, members: &Members, up: &BTreeSet<usize>) -> bool {
     let mut configs = members.membership().get_joint_config().iter();
     configs.all(|voters| {
         let machines = voters
@@ -129,8 +124,8 @@ pub(super) fn has_majority(
 
 /// Waits until `done`. If that takes long, gives the nodes the addresses that they lack.
 async fn await_with_addresses(
-    fleet: &mut SimulatedRaftCluster,
-    done: impl Fn(&SimulatedRaftCluster) -> bool,
+    fleet: &mut Fleet,
+    done: impl Fn(&Fleet) -> bool,
 ) -> Result<bool, Violation> {
     if fleet.wait(PATIENCE, &done).await? {
         return Ok(true);
@@ -167,7 +162,7 @@ async fn await_with_addresses(
 }
 
 /// Follows the manual for each member whose disk is lost.
-async fn replace_lost_members(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
+async fn replace_lost_members(fleet: &mut Fleet) -> Result<(), Violation> {
     for (id, address) in fleet.addresses() {
         for _ in 0..4 {
             let members = &fleet.checks.committed;
@@ -180,14 +175,14 @@ async fn replace_lost_members(fleet: &mut SimulatedRaftCluster) -> Result<(), Vi
             let script = vec![Command::Remove(id), join, Command::Promote(id)];
             let nodes = fleet.addresses();
             fleet.operator.begin(nodes, script);
-            let idle = |fleet: &SimulatedRaftCluster| !fleet.operator.is_busy();
+            let idle = |fleet: &Fleet| !fleet.operator.is_busy();
             fleet.wait(LIMIT * 10, idle).await?;
         }
     }
     Ok(())
 }
 
-fn healed(fleet: &SimulatedRaftCluster) -> Result<(), Violation> {
+fn healed(fleet: &Fleet) -> Result<(), Violation> {
     let (_, leader) = fleet.leader().ok_or("all nodes run, and none leads")?;
     let members = leader.node.cluster.membership();
     if members.membership().get_joint_config().len() > 1 {

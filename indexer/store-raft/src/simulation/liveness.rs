@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::Violation;
-use super::fleet::SimulatedRaftCluster;
+use super::fleet::Fleet;
 use super::healing::has_majority;
 use super::host::world;
 use super::network::cut_links;
@@ -27,7 +27,7 @@ const LIMIT_FSYNCS: u32 = 20;
 const SETTLING: Duration = Duration::from_secs(3);
 
 /// Draws a majority of a healed store, and damages links outside that majority.
-pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
+pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     fleet.pass(SETTLING).await?;
     let members = &fleet.checks.committed;
     let voters = members.voter_ids();
@@ -63,14 +63,13 @@ pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violatio
 
 /// Expects appends to be acknowledged while the machines of `majority` reach each other.
 pub(super) async fn expect_appends(
-    fleet: &mut SimulatedRaftCluster,
+    fleet: &mut Fleet,
     majority: &BTreeSet<usize>,
 ) -> Result<(), Violation> {
     // The first of the two may have been committed before the partition.
     let messages = fleet.writer.lock().acknowledged.len() + 2;
     fleet.writer.lock().limit = messages;
-    let appended =
-        |fleet: &SimulatedRaftCluster| fleet.writer.lock().acknowledged.len() == messages;
+    let appended = |fleet: &Fleet| fleet.writer.lock().acknowledged.len() == messages;
     let fsync = world().fsyncs.lock().values().copied().max();
     let limit = LIMIT + fsync.unwrap_or_default() * LIMIT_FSYNCS;
     if fleet.wait(limit, appended).await? {

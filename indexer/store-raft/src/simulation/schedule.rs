@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Violation;
 use super::disk::{HANGS, PendingDiskFault};
-use super::fleet::SimulatedRaftCluster;
+use super::fleet::Fleet;
 use super::host::world;
 use super::network::cut_links;
 use super::operator::Command;
@@ -70,7 +70,7 @@ const STEPS_DRAWN: [(Step, u32); 20] = [
 ];
 
 /// Makes a store of the nodes 1 to `nodes`.
-pub(super) async fn form(fleet: &mut SimulatedRaftCluster, nodes: NodeId) -> Result<(), Violation> {
+pub(super) async fn form(fleet: &mut Fleet, nodes: NodeId) -> Result<(), Violation> {
     for id in 1..=nodes {
         fleet.add(id);
     }
@@ -82,7 +82,7 @@ pub(super) async fn form(fleet: &mut SimulatedRaftCluster, nodes: NodeId) -> Res
     fleet.pass(Duration::from_secs(1)).await
 }
 
-pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violation> {
+pub(super) async fn run(fleet: &mut Fleet) -> Result<(), Violation> {
     let nodes = *[1, 3, 3, 3, 5].choose(&mut fleet.random).expect("some");
     form(fleet, nodes).await?;
 
@@ -102,7 +102,7 @@ pub(super) async fn run(fleet: &mut SimulatedRaftCluster) -> Result<(), Violatio
     Ok(())
 }
 
-async fn take(fleet: &mut SimulatedRaftCluster, step: Step) {
+async fn take(fleet: &mut Fleet, step: Step) {
     let world = world();
     let index = victim(fleet);
     let id = fleet.machines[index].id;
@@ -186,7 +186,7 @@ async fn take(fleet: &mut SimulatedRaftCluster, step: Step) {
     }
 }
 
-pub(super) fn slow_all_disks(fleet: &SimulatedRaftCluster, fsync: Duration) {
+pub(super) fn slow_all_disks(fleet: &Fleet, fsync: Duration) {
     let machines = 0..fleet.machines.len();
     *world().fsyncs.lock() = machines.map(|index| (index, fsync)).collect();
 }
@@ -203,7 +203,7 @@ pub(super) fn calm() {
 }
 
 /// A machine, more often the leader's than another.
-fn victim(fleet: &mut SimulatedRaftCluster) -> usize {
+fn victim(fleet: &mut Fleet) -> usize {
     let leader = fleet.leader().map(|(index, _)| index);
     let leader = leader.filter(|index| !fleet.machines[*index].abandoned);
     let any = fleet.current().into_values().choose(&mut fleet.random);
@@ -216,12 +216,12 @@ fn victim(fleet: &mut SimulatedRaftCluster) -> usize {
     any.expect("there are machines")
 }
 
-fn command(fleet: &mut SimulatedRaftCluster, script: Vec<Command>) {
+fn command(fleet: &mut Fleet, script: Vec<Command>) {
     let nodes = fleet.addresses();
     fleet.operator.begin(nodes, script);
 }
 
-fn set_trap(fleet: &mut SimulatedRaftCluster, index: usize) {
+fn set_trap(fleet: &mut Fleet, index: usize) {
     let in_snapshot = fleet.random.random_bool(0.5);
     let steps_max = if in_snapshot { 3 } else { 40 };
     let trap = Some(PendingDiskFault {
@@ -240,7 +240,7 @@ fn set_trap(fleet: &mut SimulatedRaftCluster, index: usize) {
 
 /// Whether a majority keeps its disks, whatever becomes of the changes under way. No store survives
 /// more.
-fn may_lose(fleet: &SimulatedRaftCluster, id: NodeId) -> bool {
+fn may_lose(fleet: &Fleet, id: NodeId) -> bool {
     let members = &fleet.checks.committed;
     let settled = fleet.leader().is_some_and(|(_, leader)| {
         let effective = leader.node.cluster.membership();
@@ -258,7 +258,7 @@ fn may_lose(fleet: &SimulatedRaftCluster, id: NodeId) -> bool {
 }
 
 /// An empty disk takes the place of a node's, in its machine or in another one.
-fn lose_disk(fleet: &mut SimulatedRaftCluster, mut index: usize) {
+fn lose_disk(fleet: &mut Fleet, mut index: usize) {
     let id = fleet.machines[index].id;
     fleet.kill(index, Some(world().millis(0..=3000)));
     if fleet.random.random_ratio(1, 3) {
@@ -285,7 +285,7 @@ fn lose_disk(fleet: &mut SimulatedRaftCluster, mut index: usize) {
 }
 
 /// The running nodes' `peers` mostly name a new machine at once. Otherwise they do after a restart.
-fn add_machine(fleet: &mut SimulatedRaftCluster, id: NodeId) -> usize {
+fn add_machine(fleet: &mut Fleet, id: NodeId) -> usize {
     let index = fleet.add(id);
     if fleet.with_peers && fleet.random.random_ratio(3, 4) {
         fleet.announce_peers();
@@ -294,7 +294,7 @@ fn add_machine(fleet: &mut SimulatedRaftCluster, id: NodeId) -> usize {
 }
 
 /// A machine that was thought lost returns with its data, after its node was replaced.
-fn revive_abandoned(fleet: &mut SimulatedRaftCluster) {
+fn revive_abandoned(fleet: &mut Fleet) {
     let members = fleet.checks.committed.membership();
     for (index, machine) in fleet.machines.iter_mut().enumerate() {
         let member = members.get_node(&machine.id);
@@ -309,13 +309,13 @@ fn revive_abandoned(fleet: &mut SimulatedRaftCluster) {
     }
 }
 
-fn relocate(fleet: &mut SimulatedRaftCluster, index: usize) {
+fn relocate(fleet: &mut Fleet, index: usize) {
     fleet.kill(index, Some(world().millis(0..=2000)));
     fleet.machines[index].address = fleet.new_address();
 }
 
 /// Cuts a machine and some others off the rest: both ways, either way, or single links only.
-fn partition(fleet: &mut SimulatedRaftCluster, index: usize) {
+fn partition(fleet: &mut Fleet, index: usize) {
     let machines = 0..fleet.machines.len();
     let random = &mut fleet.random;
     let inside = |other: &usize| *other == index || random.random_ratio(1, 5);
@@ -345,7 +345,7 @@ fn partition(fleet: &mut SimulatedRaftCluster, index: usize) {
 }
 
 /// Adds a node with a new id. Half of the time it then takes the place of the node `other`.
-fn grow(fleet: &mut SimulatedRaftCluster, other: NodeId) {
+fn grow(fleet: &mut Fleet, other: NodeId) {
     let id = fleet.current().len() as NodeId + 1;
     if id > NODES_MAX {
         return;

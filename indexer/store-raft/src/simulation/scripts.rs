@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use proto_model::{Command, Trust};
 
-use super::fleet::SimulatedRaftCluster;
+use super::fleet::Fleet;
 use super::host::world;
 use super::schedule::form;
 use super::{Violation, simulate};
@@ -23,11 +23,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 type Outcome = Result<(), Violation>;
 
 /// Plays a script on a new store, once with a log that is purged and once with a whole one.
-fn play(
-    nodes: NodeId,
-    with_peers: bool,
-    script: impl AsyncFn(&mut SimulatedRaftCluster) -> Outcome,
-) {
+fn play(nodes: NodeId, with_peers: bool, script: impl AsyncFn(&mut Fleet) -> Outcome) {
     for (seed, log_bytes) in [(0, 2_000), (1, 1 << 30)] {
         let run = simulate(seed, async |fleet| {
             fleet.with_peers = with_peers;
@@ -47,31 +43,25 @@ fn play(
     }
 }
 
-async fn expect(
-    fleet: &mut SimulatedRaftCluster,
-    what: &str,
-    done: impl Fn(&SimulatedRaftCluster) -> bool,
-) -> Outcome {
+async fn expect(fleet: &mut Fleet, what: &str, done: impl Fn(&Fleet) -> bool) -> Outcome {
     let done = fleet.wait(LIMIT, done).await?;
     done.then_some(()).ok_or_else(|| format!("never: {what}"))
 }
 
-async fn append(fleet: &mut SimulatedRaftCluster, messages: usize) -> Outcome {
+async fn append(fleet: &mut Fleet, messages: usize) -> Outcome {
     let limit = fleet.writer.lock().acknowledged.len() + messages;
     fleet.writer.lock().limit = limit;
-    let appended = |fleet: &SimulatedRaftCluster| fleet.writer.lock().acknowledged.len() >= limit;
+    let appended = |fleet: &Fleet| fleet.writer.lock().acknowledged.len() >= limit;
     expect(fleet, "appends are acknowledged", appended).await
 }
 
-fn node(fleet: &SimulatedRaftCluster, id: NodeId) -> Option<&RaftStore> {
+fn node(fleet: &Fleet, id: NodeId) -> Option<&RaftStore> {
     let found = fleet.running().find(|(index, _)| *index == machine(id));
     found.map(|(_, store)| &**store)
 }
 
-async fn ready(fleet: &mut SimulatedRaftCluster, id: NodeId) -> Outcome {
-    let serves = |fleet: &SimulatedRaftCluster| {
-        node(fleet, id).is_some_and(|store| store.unready().is_none())
-    };
+async fn ready(fleet: &mut Fleet, id: NodeId) -> Outcome {
+    let serves = |fleet: &Fleet| node(fleet, id).is_some_and(|store| store.unready().is_none());
     expect(fleet, &format!("node {id} serves"), serves).await
 }
 
@@ -79,29 +69,29 @@ fn machine(id: NodeId) -> usize {
     id as usize - 1
 }
 
-fn admin(fleet: &SimulatedRaftCluster, id: NodeId) -> AdminClient {
+fn admin(fleet: &Fleet, id: NodeId) -> AdminClient {
     AdminClient::new(&fleet.machines[machine(id)].address, None)
 }
 
-async fn restart(fleet: &mut SimulatedRaftCluster, id: NodeId) -> Outcome {
+async fn restart(fleet: &mut Fleet, id: NodeId) -> Outcome {
     fleet.kill(machine(id), Some(Duration::ZERO));
     fleet.pass(Duration::ZERO).await
 }
 
-async fn lose_disk(fleet: &mut SimulatedRaftCluster, id: NodeId) -> Outcome {
+async fn lose_disk(fleet: &mut Fleet, id: NodeId) -> Outcome {
     fleet.kill(machine(id), None);
     fleet.machines[machine(id)].empty();
     restart(fleet, id).await
 }
 
 /// Makes node 1 the leader, and returns a client of it.
-async fn first_leads(fleet: &SimulatedRaftCluster) -> AdminClient {
+async fn first_leads(fleet: &Fleet) -> AdminClient {
     let admin = admin(fleet, 1);
     admin.transfer(Some(1)).await.expect("node 1 leads");
     admin
 }
 
-async fn join_and_promote(fleet: &SimulatedRaftCluster, id: NodeId) {
+async fn join_and_promote(fleet: &Fleet, id: NodeId) {
     let admin = admin(fleet, 1);
     let address = &fleet.machines[machine(id)].address;
     admin.join(id, address).await.expect("joined");
@@ -231,7 +221,7 @@ fn status_shows_joint_consensus_until_the_leader_completes_it() {
 }
 
 /// Changes the node's state behind its log, as a bit that flips would.
-fn falsify(fleet: &mut SimulatedRaftCluster, id: NodeId) {
+fn falsify(fleet: &mut Fleet, id: NodeId) {
     fleet.checks.corrupted = Some(id);
     let watched = &node(fleet, id).expect("runs").node.machine.watched;
     let (revision, mut state) = watched.state();
@@ -247,7 +237,7 @@ fn falsify(fleet: &mut SimulatedRaftCluster, id: NodeId) {
     watched.replace(state, revision);
 }
 
-fn all_are_exact(fleet: &SimulatedRaftCluster) -> bool {
+fn all_are_exact(fleet: &Fleet) -> bool {
     let is_exact = |store: &RaftStore| {
         let (_, state) = store.node.machine.watched.state();
         let mut cursors = state.publishers().filter_map(|name| state.cursor(name));
@@ -284,9 +274,7 @@ fn diverged_node_durably_adopts_the_majoritys_state() {
 #[test]
 fn format_upgrade_waits_until_every_member_allows_it() {
     let run = simulate(0, async |fleet| {
-        let is_raised = |fleet: &SimulatedRaftCluster| {
-            fleet.running().any(|(_, store)| store.status().rules > 1)
-        };
+        let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
         fleet.settings.state.keep_format = true;
         form(fleet, 3).await?;
 

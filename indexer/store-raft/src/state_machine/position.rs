@@ -21,14 +21,14 @@ const REMOVED: &str = "-removed-";
 const REMOVED_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AppliedLogAndMembership {
+pub(crate) struct AppliedPosition {
     pub(crate) applied: Option<LogId<NodeId>>,
     pub(crate) membership: StoredMembership<NodeId, RaftNode>,
     /// Ids that left the membership, except in the course of a replacement.
     pub(crate) removed: BTreeSet<NodeId>,
 }
 
-impl AppliedLogAndMembership {
+impl AppliedPosition {
     pub(crate) fn change_members(&mut self, members: StoredMembership<NodeId, RaftNode>) {
         for (id, node) in self.membership.nodes() {
             let has_left = members.membership().get_node(id).is_none();
@@ -66,7 +66,7 @@ impl AppliedLogAndMembership {
     }
 }
 
-impl From<SnapshotMeta<NodeId, RaftNode>> for AppliedLogAndMembership {
+impl From<SnapshotMeta<NodeId, RaftNode>> for AppliedPosition {
     fn from(meta: SnapshotMeta<NodeId, RaftNode>) -> Self {
         let (_, rest) = meta.snapshot_id.split_once(REMOVED).unwrap_or_default();
         let ids = rest.split('-').next().unwrap_or_default().split('.');
@@ -90,9 +90,9 @@ mod tests {
             (vec![2, 15], None, "1-0-9-removed-2.15"),
             (vec![2], Some("07"), "1-0-9-removed-2-recovered-from-07"),
         ] {
-            let at = AppliedLogAndMembership {
+            let at = AppliedPosition {
                 removed: removed.into_iter().collect(),
-                ..AppliedLogAndMembership::default()
+                ..AppliedPosition::default()
             };
 
             let snapshot_id = at.snapshot_id(1, Revision(9), origin.map(str::to_owned));
@@ -102,7 +102,7 @@ mod tests {
                 snapshot_id,
                 ..SnapshotMeta::default()
             };
-            assert_eq!(AppliedLogAndMembership::from(meta).removed, at.removed);
+            assert_eq!(AppliedPosition::from(meta).removed, at.removed);
         }
     }
 }

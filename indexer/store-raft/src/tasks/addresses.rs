@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::cluster::LocalRaftHandle;
+use crate::cluster::RaftCluster;
 use crate::node::Node;
 use crate::rpc::client::Member;
 
@@ -49,7 +49,7 @@ pub(crate) async fn follow_addresses(node: Arc<Node>) {
 }
 
 /// Sends this node's address to the other members, and collects the addresses that they use.
-async fn ask_others(cluster: &LocalRaftHandle) {
+async fn ask_others(cluster: &RaftCluster) {
     let others = cluster.others();
     let asked = others.iter().map(|other| cluster.client.inspect(other));
     for report in join_all(asked).await.into_iter().flatten() {
@@ -64,7 +64,7 @@ async fn ask_others(cluster: &LocalRaftHandle) {
 }
 
 /// Adopts the member's claimed address, or else its address in `peers`, if it has moved there.
-async fn look_for(cluster: &LocalRaftHandle, member: &Member) {
+async fn look_for(cluster: &RaftCluster, member: &Member) {
     let addresses = &cluster.client.addresses;
     let current = addresses.current(member);
 

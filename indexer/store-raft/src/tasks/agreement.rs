@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use indexer_store::{
-    ConfigurationOffer, ConfigurationShortfallReporter, Position, configuring, negotiate,
-    report_divergence,
+    AgreementFindings, ConfigurationOffer, Position, configuring, negotiate, report_divergence,
 };
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
@@ -49,7 +48,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
         sleep(Duration::from_millis(5)).await;
     }
 
-    let findings = ConfigurationShortfallReporter::new(cluster.settings.state.offer());
+    let findings = AgreementFindings::new(cluster.settings.state.offer());
     loop {
         changes.mark_unchanged();
         watched.set_capacity((cluster.settings.state.read_capacity)());

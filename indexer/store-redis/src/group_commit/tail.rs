@@ -17,7 +17,7 @@ use crate::stored::decode_batch;
 const BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default)]
-pub(crate) struct FailoverResendBuffer {
+pub(crate) struct ResendBuffer {
     /// Encoded batches, oldest first.
     kept: VecDeque<(Revision, Vec<u8>)>,
     kept_bytes: usize,
@@ -25,7 +25,7 @@ pub(crate) struct FailoverResendBuffer {
     lost: VecDeque<Vec<u8>>,
 }
 
-impl FailoverResendBuffer {
+impl ResendBuffer {
     pub(crate) fn is_empty(&self) -> bool {
         self.kept.is_empty() && self.lost.is_empty()
     }

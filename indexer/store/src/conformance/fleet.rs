@@ -10,7 +10,7 @@ use super::replica::{Held, Replica};
 use super::workload::{Random, Workload};
 
 /// Complete streams, restarts included, generated before anything is delivered.
-pub(super) struct GeneratedPublisherStreams {
+pub(super) struct Fleet {
     pub(super) streams: Vec<Stream>,
 }
 
@@ -24,7 +24,7 @@ pub(super) struct Stream {
 /// content.
 pub(super) struct ExpectedBlocks(BTreeMap<(Publisher, Incarnation, u64), Arc<Held>>);
 
-impl GeneratedPublisherStreams {
+impl Fleet {
     pub(super) fn new(seed: u64, engines: u32, messages: usize) -> Self {
         let mut workload = Workload::new(seed, engines as usize);
         let mut stream = |number: u32| {

@@ -3,7 +3,7 @@
 use proto_model::{Batch, Command, Outcome};
 
 use super::append;
-use super::fleet::{GeneratedPublisherStreams, Stream};
+use super::fleet::{Fleet, Stream};
 use super::make::events;
 use super::workload::Random;
 use crate::seam::IndexWriter;
@@ -11,7 +11,7 @@ use crate::seam::IndexWriter;
 /// Delivers a fleet's streams. Advances only past what the store has accepted.
 pub(super) struct Ingestor<'a> {
     random: Random,
-    fleet: &'a GeneratedPublisherStreams,
+    fleet: &'a Fleet,
     positions: Vec<Position>,
     /// Gaps that the store reported.
     pub(super) gaps: usize,
@@ -38,7 +38,7 @@ struct SentCommandOrigin {
 }
 
 impl<'a> Ingestor<'a> {
-    pub(super) fn new(seed: u64, fleet: &'a GeneratedPublisherStreams) -> Self {
+    pub(super) fn new(seed: u64, fleet: &'a Fleet) -> Self {
         Self {
             random: Random::new(seed),
             fleet,

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use proto_model::{Batch, Command, Revision};
 
 use super::append;
-use super::fleet::{ExpectedBlocks, GeneratedPublisherStreams};
+use super::fleet::{ExpectedBlocks, Fleet};
 use super::ingestor::Ingestor;
 use super::make::{batch, empty_state, one, publisher};
 use super::reader::Reader;
@@ -18,7 +18,7 @@ use crate::seam::{IndexWatch, IndexWriter};
 /// as one orderly writer, across engine restarts. At every cursor, readers see exactly what the
 /// publisher held there.
 pub async fn overlapping_ingestors_equal_a_single_ingestor(store: impl IndexWriter + IndexWatch) {
-    let totals = deliver(store, GeneratedPublisherStreams::new(19, 5, 160)).await;
+    let totals = deliver(store, Fleet::new(19, 5, 160)).await;
     assert!(totals.gaps > 0, "no ingestor ran ahead");
     assert!(totals.duplicates > 0, "no ingestor repeated another");
     assert!(totals.stale > 0, "nothing came late");
@@ -26,7 +26,7 @@ pub async fn overlapping_ingestors_equal_a_single_ingestor(store: impl IndexWrit
 
 /// The same with messages that all ingestors miss: each reports the loss, and it counts once.
 pub async fn gaps_given_up_by_several_ingestors_count_once(store: impl IndexWriter + IndexWatch) {
-    let mut fleet = GeneratedPublisherStreams::new(23, 5, 160);
+    let mut fleet = Fleet::new(23, 5, 160);
     fleet.lose_some(29);
     let totals = deliver(store, fleet).await;
     assert!(totals.gaps > 0, "nothing was lost");
@@ -40,10 +40,7 @@ struct DeliveryTotals {
     stale: u32,
 }
 
-async fn deliver(
-    store: impl IndexWriter + IndexWatch,
-    fleet: GeneratedPublisherStreams,
-) -> DeliveryTotals {
+async fn deliver(store: impl IndexWriter + IndexWatch, fleet: Fleet) -> DeliveryTotals {
     let (store, fleet) = (Arc::new(store), Arc::new(fleet));
     let (reference, expected) = fleet.reference();
     let (expected, end) = (Arc::new(expected), Arc::new(OnceLock::new()));

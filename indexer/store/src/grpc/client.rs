@@ -24,7 +24,7 @@ pub use self::diagnosis::call_failure;
 use self::nodes::KnownStoreNodes;
 pub use self::settings::RemoteSettings;
 use self::slow_link::SlowLinkChannels;
-use super::ClusterIdInterceptor;
+use super::ExpectedStore;
 use super::metrics::ClientMetrics;
 use crate::batch::batch_weight;
 use crate::seam::{AppendError, Appended, IndexWatch, IndexWriter, Position, WatchStream};
@@ -84,7 +84,7 @@ impl RemoteStore {
     pub fn learn_members(&self, cluster: Option<&str>, addresses: Vec<String>) {
         self.shared
             .nodes
-            .learn(ClusterIdInterceptor::new(cluster), addresses);
+            .learn(ExpectedStore::new(cluster), addresses);
     }
 
     /// Adds this client's metrics, named `kvatlas_store_client_*`.

@@ -6,9 +6,9 @@ use tonic::{Request, Status};
 
 /// Adds a store's cluster id to calls. The default adds none, and every store accepts such a call.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterIdInterceptor(Option<AsciiMetadataValue>);
+pub struct ExpectedStore(Option<AsciiMetadataValue>);
 
-impl ClusterIdInterceptor {
+impl ExpectedStore {
     /// The metadata key, in requests and in responses.
     pub const KEY: &str = "kvatlas-store";
 
@@ -24,7 +24,7 @@ impl ClusterIdInterceptor {
     }
 }
 
-impl Interceptor for ClusterIdInterceptor {
+impl Interceptor for ExpectedStore {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(cluster) = &self.0 {
             request.metadata_mut().insert(Self::KEY, cluster.clone());

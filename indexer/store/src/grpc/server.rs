@@ -18,7 +18,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
 
-use self::calls::StoreRpcHandlers;
+use self::calls::Handlers;
 use super::metrics::ServerMetrics;
 use crate::seam::{AppendError, IndexWatch, IndexWriter, WatchError};
 
@@ -61,7 +61,7 @@ impl Default for StoreServiceSettings {
 /// append continues after its caller has disconnected or its deadline has passed.
 #[derive(Clone)]
 pub struct StoreService {
-    server: StoreServer<StoreRpcHandlers>,
+    server: StoreServer<Handlers>,
     appends: Arc<Semaphore>,
     appends_waiting: Arc<Semaphore>,
     drain: CancellationToken,
@@ -87,7 +87,7 @@ impl StoreService {
         let appends_waiting = Arc::new(Semaphore::new(settings.appends_waiting_max));
         let message_bytes = settings.batch_bytes_max;
 
-        let calls = StoreRpcHandlers {
+        let calls = Handlers {
             writer,
             watch,
             watches: Arc::new(Semaphore::new(settings.watches_max)),

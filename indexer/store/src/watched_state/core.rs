@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::confirmations::FreshnessConfirmations;
 use super::ring::DeltaRing;
 use super::snapshot::PinnedSnapshot;
-use super::usage::{BlockLimitMonitor, GAVE_WAY_MS};
+use super::usage::{BlockUsage, GAVE_WAY_MS};
 use crate::clocks::steady_ms;
 use crate::settings::StateSettings;
 
@@ -21,14 +21,14 @@ pub(crate) struct SharedState {
     /// Held while a batch is applied, so watchers that read deltas do without it. Taken before
     /// `core`. Its holder sees the state at the ring's head.
     pub(crate) state: Mutex<State>,
-    pub(crate) core: Mutex<DeltaFeedState>,
+    pub(crate) core: Mutex<DeltaFeed>,
     /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
     pub(crate) settings: StateSettings,
 }
 
 #[derive(Debug)]
-pub(crate) struct DeltaFeedState {
+pub(crate) struct DeltaFeed {
     pub(crate) ring: DeltaRing,
     /// `None` if batches are committed by being applied here.
     pub(crate) confirmations: Option<FreshnessConfirmations<Revision, u64>>,
@@ -45,14 +45,14 @@ pub(crate) struct DeltaFeedState {
     pub(crate) watchers_lagged: u64,
     pub(crate) snapshots: u64,
     pub(crate) compactions: u64,
-    pub(super) usage: BlockLimitMonitor,
+    pub(super) usage: BlockUsage,
     /// The state's counters after the last batch.
     pub(crate) counters: Counters,
     /// The finding that blocks have found no key space, and until when it stays.
     spaces_full: Option<(Diagnoses, u64)>,
 }
 
-impl DeltaFeedState {
+impl DeltaFeed {
     pub(crate) fn at(state: &State, revision: Revision, settings: &StateSettings) -> Self {
         Self {
             ring: DeltaRing::new(revision, state.fingerprint(), settings),
@@ -67,7 +67,7 @@ impl DeltaFeedState {
             watchers_lagged: 0,
             snapshots: 0,
             compactions: 0,
-            usage: BlockLimitMonitor::new(state, settings),
+            usage: BlockUsage::new(state, settings),
             counters: Counters::default(),
             spaces_full: None,
         }

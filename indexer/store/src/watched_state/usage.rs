@@ -17,7 +17,7 @@ const RAISE_SETTING: &str =
     "raise store.blocks in all processes of this store, and restart one at a time";
 
 #[derive(Debug, Default)]
-pub(super) struct BlockLimitMonitor {
+pub(super) struct BlockUsage {
     pub(super) blocks: u64,
     pub(super) limit: u64,
     pub(super) capacity: Option<MemoryCapacity>,
@@ -37,7 +37,7 @@ struct ReachedThresholds {
     is_near_capacity: bool,
 }
 
-impl BlockLimitMonitor {
+impl BlockUsage {
     pub(super) fn new(state: &State, settings: &StateSettings) -> Self {
         let asked = settings.limits.blocks as u64;
         let mut usage = Self {
@@ -171,14 +171,14 @@ impl BlockLimitMonitor {
 mod tests {
     use super::*;
 
-    fn usage(capacity: u64, default_max: Option<u64>) -> BlockLimitMonitor {
-        BlockLimitMonitor {
+    fn usage(capacity: u64, default_max: Option<u64>) -> BlockUsage {
+        BlockUsage {
             capacity: Some(MemoryCapacity {
                 blocks: capacity,
                 ..MemoryCapacity::of_node(1 << 30)
             }),
             default_max,
-            ..BlockLimitMonitor::default()
+            ..BlockUsage::default()
         }
     }
 

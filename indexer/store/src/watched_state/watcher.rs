@@ -8,7 +8,7 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::{DeltaFeedState, SharedState};
+use super::core::{DeltaFeed, SharedState};
 use super::ring::RingLookup;
 use super::snapshot::PinnedSnapshot;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
@@ -67,7 +67,7 @@ struct WatchGuard {
 }
 
 impl WatchGuard {
-    fn new(shared: &Arc<SharedState>, core: &mut DeltaFeedState) -> Self {
+    fn new(shared: &Arc<SharedState>, core: &mut DeltaFeed) -> Self {
         let held_after = core.ring.head();
         core.ring.hold(held_after);
         core.watchers += 1;
@@ -78,7 +78,7 @@ impl WatchGuard {
         }
     }
 
-    fn hold_after(&mut self, revision: Revision, core: &mut DeltaFeedState) {
+    fn hold_after(&mut self, revision: Revision, core: &mut DeltaFeed) {
         core.ring.hold(revision);
         core.ring
             .release(std::mem::replace(&mut self.held_after, revision));

@@ -15,7 +15,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
-struct NoOpScorer {
+struct EchoScorer {
     endpoints: usize,
 }
 
@@ -23,7 +23,7 @@ struct NoOpScorer {
 pub(super) async fn serve(address: SocketAddr, endpoints: usize) -> Result<()> {
     let listener = TcpListener::bind(address).await?;
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let service = ScorerServer::new(NoOpScorer { endpoints });
+    let service = ScorerServer::new(EchoScorer { endpoints });
     // With the transport settings of the scorer's own server.
     Server::builder()
         .max_concurrent_streams(1024)
@@ -36,7 +36,7 @@ pub(super) async fn serve(address: SocketAddr, endpoints: usize) -> Result<()> {
 }
 
 #[tonic::async_trait]
-impl Scorer for NoOpScorer {
+impl Scorer for EchoScorer {
     async fn score(
         &self,
         request: Request<ScoreRequest>,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use loadtest_engines::LosslessPublisher;
+use loadtest_engines::Feed;
 use loadtest_testbed::eventually;
 
 use crate::measure::BenchmarkSubject;
@@ -42,7 +42,7 @@ pub(super) struct ScoreCallWorkload<'a> {
     caller: ScoreGrpcConnection,
     inputs: &'a PreparedScoreWorkload,
     right_answers: usize,
-    _feeds: Vec<LosslessPublisher>,
+    _feeds: Vec<Feed>,
 }
 
 impl<'a> ScoreCallWorkload<'a> {
@@ -51,7 +51,7 @@ impl<'a> ScoreCallWorkload<'a> {
 
         let mut feeds = Vec::new();
         for engine in 0..ENGINES {
-            feeds.push(LosslessPublisher::connect(&kvatlas.events, engine, MODEL).await?);
+            feeds.push(Feed::connect(&kvatlas.events, engine, MODEL).await?);
         }
         for (engine, message) in &inputs.messages {
             feeds[*engine].publish(message.clone()).await?;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::LiveViewHub;
-use router_decision::{Decider, ModelScalingSignal, PickerSettings, Scorers};
+use router_decision::{Decider, ModelNeed, PickerSettings, Scorers};
 use router_discovery::Strategy;
 use router_monitor::{EngineMetricsSample, Engines};
 use tokio::runtime::Runtime;
@@ -249,7 +249,7 @@ impl Pickers {
     pub(super) fn engines_needed(&self) -> f64 {
         let _context = self.runtime.enter();
         let needs = self.deciders[0].needs();
-        needs.iter().map(ModelScalingSignal::engines_needed).sum()
+        needs.iter().map(ModelNeed::engines_needed).sum()
     }
 
     /// The first picker's predictions of cached tokens, and those of them that were exact.

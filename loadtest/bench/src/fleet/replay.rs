@@ -9,7 +9,7 @@ use self::setup::ReplaySetup;
 use crate::fleet::engines::engine::{Engine, ResponseEvent, ResponseEventKind, Role};
 use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::pickers::{Decision, Destination};
-use crate::fleet::results::figures::{ReplayStatistics, ReplayedRequestResult, measured};
+use crate::fleet::results::figures::{Figures, ReplayedRequestResult, measured};
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
 use crate::fleet::traffic::trace::{Request, Trace};
 
@@ -29,7 +29,7 @@ pub(crate) fn replay<'a>(
     trace: &'a Trace,
     setup: &'a ReplaySetup,
     router: &mut dyn Router<'a>,
-) -> ReplayStatistics {
+) -> Figures {
     let transfers = match setup.engine.cpu_tokens {
         0 => Transfers::default(),
         tokens => Transfers::new(TransferHardware::with_tiers(tokens), setup.engines),
@@ -39,7 +39,7 @@ pub(crate) fn replay<'a>(
 
     let sent = replay.records();
     let measured = measured(&sent, setup.warm_up);
-    ReplayStatistics::of_part(&sent, measured, setup.pickers.ttft_objective)
+    Figures::of_part(&sent, measured, setup.pickers.ttft_objective)
 }
 
 pub(crate) struct Replay<'a> {

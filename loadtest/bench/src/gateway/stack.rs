@@ -39,7 +39,7 @@ pub enum InjectedOutage {
 }
 
 /// Everything ends when it is dropped.
-pub struct FrontEndWithEngines {
+pub struct Stack {
     pub engines: Vec<EngineSim>,
     /// Where clients connect.
     pub address: SocketAddr,
@@ -47,7 +47,7 @@ pub struct FrontEndWithEngines {
     _envoy: Option<Envoy>,
 }
 
-impl FrontEndWithEngines {
+impl Stack {
     /// The engines are like vLLM 0.32, publish without a topic on free ports, and answer without
     /// delay unless `change` sets a speed. Returns when a request has been answered.
     pub async fn start(

@@ -35,13 +35,13 @@ pub type MakeRequest = Arc<dyn Fn(usize) -> (Request<Body>, Option<String>) + Se
 
 /// Connections that send one request after the other; they end when this is dropped.
 #[derive(Debug)]
-pub struct ClosedLoopLoad {
+pub struct SteadyLoad {
     observed: Arc<Mutex<Vec<ObservedResponse>>>,
     stop: Arc<AtomicBool>,
     loops: JoinSet<()>,
 }
 
-impl ClosedLoopLoad {
+impl SteadyLoad {
     /// Sends requests without a pause for `time`, then waits for the last answers.
     pub async fn run(
         address: SocketAddr,
@@ -170,7 +170,7 @@ mod tests {
             (request, None)
         });
         let time = Duration::from_millis(300);
-        let answers = ClosedLoopLoad::run(engine.address(), 3, time, &make).await;
+        let answers = SteadyLoad::run(engine.address(), 3, time, &make).await;
         assert!(answers.len() >= 3);
         assert!(answers.iter().all(|answer| answer.status == 200));
         assert_eq!(engine.served(), answers.len() as u64);

@@ -20,7 +20,7 @@ const WAITING: usize = 40;
 /// The words of each system prompt. The first one is the agents'.
 const SYSTEM_WORDS: [usize; 3] = [250, 100, 50];
 
-pub(super) struct ConversationGenerator {
+pub(super) struct Traffic {
     pub(super) system_prompts: [String; 3],
     waiting: Vec<Conversation>,
     sent: usize,
@@ -45,7 +45,7 @@ pub(super) struct ServedTurn {
     pub(super) cached_tokens: u64,
 }
 
-impl ConversationGenerator {
+impl Traffic {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         Self {

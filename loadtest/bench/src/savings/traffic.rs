@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::Args;
-use super::truth::{Causes, MissCauseOracle};
+use super::truth::{Causes, GroundTruth};
 use crate::gateway::command::world::{CHAT, HOST, MODEL};
 use crate::gateway::{Client, post, with_header};
 
@@ -21,11 +21,11 @@ const USERS: u64 = 16;
 const WORDS: &str = "the of and to in is that for with as cache block engine request token index \
     prefix router question answer 17 2048 getValue(x) foo_bar zebra quickly international a";
 
-pub(super) struct ChatRequestSender {
+pub(super) struct Traffic {
     /// They get requests in turn.
     targets: Vec<SocketAddr>,
     sent: AtomicUsize,
-    truth: Arc<Mutex<MissCauseOracle>>,
+    truth: Arc<Mutex<GroundTruth>>,
     /// Held for each request unless users are concurrent.
     turn: Option<tokio::sync::Mutex<()>>,
 }
@@ -36,16 +36,16 @@ struct Conversation {
 }
 
 struct User {
-    traffic: Arc<ChatRequestSender>,
+    traffic: Arc<Traffic>,
     random: SmallRng,
     requests: Vec<(String, Causes)>,
 }
 
-impl ChatRequestSender {
+impl Traffic {
     /// Returns each request's id and its true causes.
     pub(super) async fn run(
         targets: Vec<SocketAddr>,
-        truth: &Arc<Mutex<MissCauseOracle>>,
+        truth: &Arc<Mutex<GroundTruth>>,
         args: &Args,
         is_concurrent: bool,
     ) -> Result<Vec<(String, Causes)>> {

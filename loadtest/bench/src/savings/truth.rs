@@ -19,7 +19,7 @@ pub(super) type Causes = [usize; CAUSES.len()];
 const RUN_TOKENS: usize = 24;
 
 #[derive(Default)]
-pub(super) struct MissCauseOracle {
+pub(super) struct GroundTruth {
     hasher: RandomState,
     caches: HashMap<String, Cache>,
     runs: HashSet<u64>,
@@ -28,7 +28,7 @@ pub(super) struct MissCauseOracle {
 /// When each block got a copy (1) or lost one (-1).
 type Cache = HashMap<ChainedBlockHash, Vec<(Instant, i32)>>;
 
-impl MissCauseOracle {
+impl GroundTruth {
     pub(super) fn follow(&mut self, engine: &str, events: &[CacheEvent]) {
         let (cache, now) = (
             self.caches.entry(engine.to_owned()).or_default(),

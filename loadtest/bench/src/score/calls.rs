@@ -15,7 +15,7 @@ use crate::measure::BenchmarkSubject;
 /// Calls of each caller.
 const SLICE_CALLS: usize = 16;
 
-pub(super) struct ClosedLoopCallers {
+pub(super) struct Callers {
     process: u32,
     connections: Vec<Connection>,
     requests: Requests,
@@ -35,7 +35,7 @@ enum Connection {
     Http(Client, &'static str),
 }
 
-impl ClosedLoopCallers {
+impl Callers {
     /// Each caller has its own connection.
     pub(super) async fn connect(
         server: &Server,
@@ -66,7 +66,7 @@ impl ClosedLoopCallers {
     }
 }
 
-impl BenchmarkSubject for ClosedLoopCallers {
+impl BenchmarkSubject for Callers {
     fn process_ids(&self) -> Result<Vec<u32>> {
         Ok(vec![self.process])
     }

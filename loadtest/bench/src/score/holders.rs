@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use loadtest_engines::{BLOCK_SIZE, Engine, LosslessConnection, LosslessPublisher, local_hashes};
+use loadtest_engines::{BLOCK_SIZE, Engine, Feed, FeedConnection, local_hashes};
 use loadtest_testbed::{eventually, loopback};
 use serde_json::json;
 use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun, VllmVersion};
@@ -20,7 +20,7 @@ use crate::publishers::MODEL;
 /// The upkeep of a connection is work of an ingestor, which the measured process should hardly have.
 const HOLDERS_PER_CONNECTION: usize = 500;
 
-pub(super) struct SharedPrefixFleet<'a> {
+pub(super) struct Holders<'a> {
     engines: usize,
     ranks: u16,
     /// The tokens of each chat.
@@ -28,7 +28,7 @@ pub(super) struct SharedPrefixFleet<'a> {
     system_prompt: &'a [u32],
 }
 
-impl<'a> SharedPrefixFleet<'a> {
+impl<'a> Holders<'a> {
     /// Holders beyond `engines_max` are further ranks of the engines.
     pub(super) fn new(count: usize, engines_max: usize, chats: &'a [Vec<u32>]) -> Result<Self> {
         let engines = count.min(engines_max);
@@ -54,14 +54,14 @@ impl<'a> SharedPrefixFleet<'a> {
         &self,
         events: &str,
         http: SocketAddr,
-    ) -> Result<Vec<LosslessConnection>> {
+    ) -> Result<Vec<FeedConnection>> {
         let mut connections = Vec::new();
         let holders =
             (0..self.engines).flat_map(|engine| (0..self.ranks).map(move |rank| (engine, rank)));
         for of_connection in Vec::from_iter(holders).chunks(HOLDERS_PER_CONNECTION) {
-            let mut connection = LosslessConnection::open(events).await?;
+            let mut connection = FeedConnection::open(events).await?;
             for &(engine, rank) in of_connection {
-                let topic = LosslessPublisher::topic(&Engine::address_of(engine), MODEL);
+                let topic = Feed::topic(&Engine::address_of(engine), MODEL);
                 connection.queue(&topic, 0, &self.message(engine, rank)?);
             }
             connection.flush().await?;
@@ -72,10 +72,7 @@ impl<'a> SharedPrefixFleet<'a> {
         Ok(connections)
     }
 
-    pub(super) async fn publish_to_dynamo(
-        &self,
-        http: SocketAddr,
-    ) -> Result<Vec<LosslessConnection>> {
+    pub(super) async fn publish_to_dynamo(&self, http: SocketAddr) -> Result<Vec<FeedConnection>> {
         let listener = TcpListener::bind(loopback(0)).await?;
         let endpoint = format!("tcp://{}", listener.local_addr()?);
 
@@ -90,7 +87,7 @@ impl<'a> SharedPrefixFleet<'a> {
             let answer = Client::once(http, post("localhost", "/register", &worker)).await?;
             ensure!(answer.status == 201, "/register: {}", answer.text());
 
-            let mut connection = LosslessConnection::accept(&listener).await?;
+            let mut connection = FeedConnection::accept(&listener).await?;
             for rank in 0..self.ranks {
                 connection.queue("", rank.into(), &self.message(engine, rank)?);
             }

@@ -38,10 +38,10 @@ use loadtest_testbed::{
 };
 use serde_json::json;
 
-use self::callers::{ScoreConnectionPool, Target};
+use self::callers::{Callers, Target};
 use self::load::{CallOutcomeCounts, Generator, MeasurementWindow};
 use self::requests::{PromptKind, RequestSource, Transport};
-use super::holders::SharedPrefixFleet;
+use super::holders::Holders;
 use super::rate::{PreparedChats, prepare_dynamo, testbed_with_model};
 use crate::Report;
 use crate::compare::affinity::block_on;
@@ -178,7 +178,7 @@ async fn measure_all(args: &Args, program: &Path) -> Result<Vec<Report>> {
     for tokens in &mut chats.tokens {
         tokens.truncate(args.tokens);
     }
-    let holders = SharedPrefixFleet::new(args.holders, args.holders, &chats.tokens)?;
+    let holders = Holders::new(args.holders, args.holders, &chats.tokens)?;
 
     let mut nodes = bed.raft_nodes(1).await?;
     start_all(&mut nodes).await?;
@@ -286,7 +286,7 @@ impl LoadSweepRunner<'_> {
     /// With new connections, once the server has worked off the calls of the last ones.
     async fn generator(&self, deadline: Duration) -> Result<Generator> {
         let has_header = !self.args.no_header.contains(&self.target.transport);
-        let callers = ScoreConnectionPool::new(
+        let callers = Callers::new(
             self.target.clone(),
             Arc::clone(&self.requests),
             has_header.then_some(deadline),

@@ -23,9 +23,9 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
-use super::calls::{Api, ClosedLoopCallers};
+use super::calls::{Api, Callers};
 use super::client::{Requests, ScoreGrpcConnection, by_hashes, by_tokens};
-use super::holders::SharedPrefixFleet;
+use super::holders::Holders;
 use crate::Report;
 use crate::baseline::BaselineServer;
 use crate::chat_texts::ChatTextGenerator;
@@ -115,7 +115,7 @@ pub(crate) async fn run(args: &Args, program: &Path) -> Result<Vec<Report>> {
     let mut report = Report::new(title, &[&["holders", "request"][..], &SIDES].concat());
 
     for &count in &args.holders {
-        let holders = SharedPrefixFleet::new(count, args.engines, &chats.tokens)?;
+        let holders = Holders::new(count, args.engines, &chats.tokens)?;
         let servers = ComparedServers::start(args, program).await?;
 
         let mut connections = Vec::new();
@@ -218,7 +218,7 @@ impl ComparedServers {
                 sides.push(
                     NamedSubject::start(
                         name,
-                        ClosedLoopCallers::connect(server, api, None, &requests, args.callers),
+                        Callers::connect(server, api, None, &requests, args.callers),
                     )
                     .await?,
                 );
@@ -328,7 +328,7 @@ impl PreparedChats {
     }
 
     /// Checks the default answers over gRPC.
-    async fn verify(&self, kvatlas: &Deployment, holders: &SharedPrefixFleet<'_>) -> Result<()> {
+    async fn verify(&self, kvatlas: &Deployment, holders: &Holders<'_>) -> Result<()> {
         let mut caller = ScoreGrpcConnection::connect(kvatlas.grpc, None).await?;
         for (name, form) in FORMS
             .into_iter()

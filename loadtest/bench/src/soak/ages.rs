@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::Report;
 use crate::publishers::now_micros;
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::store::ScorerProbeClient;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);
@@ -122,9 +122,8 @@ impl SnapshotTimes {
             }
         }
 
-        let quantiles = |ages: &[AnswerAgeSample]| {
-            SortedSamples::of(ages.iter().map(|age| age.seconds).collect())
-        };
+        let quantiles =
+            |ages: &[AnswerAgeSample]| Quantiles::of(ages.iter().map(|age| age.seconds).collect());
         let usual = (!undisturbed.is_empty()).then(|| quantiles(&undisturbed).at(0.5));
         let situations: [(_, &[AnswerAgeSample]); _] = [
             ("no snapshot", &undisturbed),
@@ -147,7 +146,7 @@ impl SnapshotTimes {
         let mut report = Report::new("Age of the newest event in an answer", &columns);
         for (name, ages) in situations.into_iter().filter(|(_, ages)| !ages.is_empty()) {
             let count = ages.len().to_string();
-            let slowest = SortedSamples::of(ages.iter().map(|age| age.slowest_seconds).collect());
+            let slowest = Quantiles::of(ages.iter().map(|age| age.slowest_seconds).collect());
             let ages = quantiles(ages);
             let above_usual = usual.map(|usual| ages.at(1.0) - usual);
             let figures = [0.5, 0.99, 1.0].map(|share| Some(ages.at(share)));

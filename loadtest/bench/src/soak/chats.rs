@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use loadtest_engines::{BLOCK_SIZE, LosslessPublisher, payload};
+use loadtest_engines::{BLOCK_SIZE, Feed, payload};
 use loadtest_testbed::eventually;
 use prost::Message as _;
 use proto_api::v1::ScoreRequest;
@@ -25,7 +25,7 @@ use crate::Report;
 use crate::chat_texts::ChatTextGenerator;
 use crate::gateway::TOKENIZER;
 use crate::publishers::{MODEL, now_micros};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::score::ScoreGrpcConnection;
 use crate::store::{Deployment, ScorerProbeClient};
 
@@ -95,7 +95,7 @@ impl ChatCallers {
                 )
                 .await?,
                 engine: ChatEngine {
-                    feed: LosslessPublisher::connect(&deployment.events, number, MODEL).await?,
+                    feed: Feed::connect(&deployment.events, number, MODEL).await?,
                     users: HashMap::new(),
                     timestamp_us: 0,
                     block_events: 0,
@@ -177,7 +177,7 @@ impl ChatCallMeasurements {
 
             let rate = calls.len() as f64 / time.as_secs_f64();
             let quantiles = |time: fn(&ChatCallMeasurement) -> Duration| {
-                SortedSamples::of(calls.iter().map(|call| time(call).as_secs_f64()).collect())
+                Quantiles::of(calls.iter().map(|call| time(call).as_secs_f64()).collect())
             };
             let latencies = quantiles(|call| call.latency);
             let backlogs = quantiles(|call| call.backlog);
@@ -301,7 +301,7 @@ impl ChatCaller {
 }
 
 struct ChatEngine {
-    feed: LosslessPublisher,
+    feed: Feed,
     /// For each cached block, the number of open chats that have it.
     users: HashMap<u64, u32>,
     timestamp_us: u64,

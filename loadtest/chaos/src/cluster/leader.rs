@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Request;
 
-use super::SystemUnderTest;
+use super::Cluster;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
@@ -20,7 +20,7 @@ const LEADER_LIMIT: Duration = Duration::from_secs(60);
 /// Log entries by which a node that has caught up may lag.
 const MAX_LAG: u64 = 100;
 
-impl SystemUnderTest {
+impl Cluster {
     /// Of the nodes that claim to lead, the one with the newest term.
     pub(crate) async fn leader(&self) -> Result<u64> {
         retry(LEADER_LIMIT, async || {

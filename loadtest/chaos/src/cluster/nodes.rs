@@ -9,10 +9,10 @@ use loadtest_testbed::{LIMIT, Port, Server, bootstrap, retry};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::{SystemUnderTest, slow_disk};
+use super::{Cluster, slow_disk};
 use crate::Backend;
 use crate::links::NetworkParty;
-use crate::member::ProcessUnderTest;
+use crate::member::Member;
 use crate::scenario::Scenario;
 
 const NODES: u64 = 3;
@@ -26,7 +26,7 @@ pub(super) const DISK_MIB: u32 = 64;
 /// One node and the proxy in front of it.
 pub(crate) struct StoreNode {
     pub(crate) id: u64,
-    pub(crate) member: ProcessUnderTest,
+    pub(crate) member: Member,
     pub(crate) proxy: Proxy,
     pub(crate) data: PathBuf,
     /// The file system that the data is on, if it has its own.
@@ -47,7 +47,7 @@ impl StoreNode {
     }
 }
 
-impl SystemUnderTest {
+impl Cluster {
     pub(super) async fn prepare_raft(&mut self) -> Result<()> {
         for id in 1..=NODES {
             let node = self.raft_node(id).await?;
@@ -144,7 +144,7 @@ impl SystemUnderTest {
 
         Ok(StoreNode {
             id,
-            member: ProcessUnderTest::new(who, server, &self.links),
+            member: Member::new(who, server, &self.links),
             proxy: self.links.proxy(port, who).await?,
             data,
             _disk: None,

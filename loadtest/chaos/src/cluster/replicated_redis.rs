@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{StoreNode, SystemUnderTest};
+use super::{Cluster, StoreNode};
 use crate::Backend;
 use crate::links::NetworkParty;
-use crate::member::ProcessUnderTest;
+use crate::member::Member;
 
 /// How long Redis waits for a silent master before it fails over.
 const DOWN_AFTER_MS: u32 = 3000;
 
 /// One Redis server or Sentinel.
 pub(crate) struct RedisProcess {
-    pub(crate) member: ProcessUnderTest,
+    pub(crate) member: Member,
     pub(crate) machine: u64,
     port: u16,
     /// The port of the Redis Cluster bus.
@@ -63,7 +63,7 @@ async fn ask_redis(port: u16, command: &str) -> Result<String> {
     Ok(answer)
 }
 
-impl SystemUnderTest {
+impl Cluster {
     /// From the first server that has the index.
     pub(super) async fn rules_in_redis(&self) -> Option<u32> {
         let alone = self.nodes.iter().map(StoreNode::port);
@@ -121,7 +121,7 @@ impl SystemUnderTest {
         }
 
         let port = server.address(Port::Listen).port();
-        let member = ProcessUnderTest::new(who, server, &self.links);
+        let member = Member::new(who, server, &self.links);
         self.redis.push(RedisProcess {
             member,
             machine,

@@ -9,15 +9,12 @@ use tokio::net::TcpListener;
 use super::ScenarioRng;
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 const STALE_DNS_MS: Range<u64> = 4000..8000;
 
 /// Two or three nodes take each other's addresses. One of the old addresses may stay unused.
-pub(super) async fn reused_addresses(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn reused_addresses(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut moved = world.cluster.node_ids();
     dice.shuffle(&mut moved);
     moved.truncate(2 + dice.below(2));
@@ -41,7 +38,7 @@ pub(super) async fn reused_addresses(
 }
 
 /// All nodes, or the Redis, get addresses that nobody had. The old ones are silent for good.
-pub(super) async fn late_dns(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn late_dns(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let silent = TcpListener::bind(loopback(0)).await?;
     let port = silent.local_addr()?.port();
 
@@ -59,7 +56,7 @@ pub(super) async fn late_dns(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -
 /// A record has a node, and the port to which its old address leads. Returns the processes
 /// whose DNS caches have these records.
 async fn restart_with_stale_dns(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     dice: &mut ScenarioRng,
     records: &[(u64, u16)],
 ) -> Result<Vec<NetworkParty>> {
@@ -85,7 +82,7 @@ async fn restart_with_stale_dns(
 
 /// The processes' DNS caches expire one by one.
 async fn refresh_dns(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     dice: &mut ScenarioRng,
     late: Vec<NetworkParty>,
 ) -> Result<()> {

@@ -15,7 +15,7 @@ use crate::Backend;
 use crate::cluster::slow_disk;
 use crate::diagnosis::Cause;
 use crate::recovery::appends;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// How long a node with damaged data may take to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ const RATE_MIN: f64 = 0.95;
 const SLOW_DISK_ELECTIONS_MAX: u64 = 2;
 
 /// All disks are slow. The store must keep its leader, and go on committing.
-pub(super) async fn slow_disks(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.recover().await?;
     let delay = dice.milliseconds(200..500);
     world.step(format!("delay every fsync by {delay:?}"));
@@ -61,14 +61,14 @@ pub(super) async fn slow_disks(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
     Ok(())
 }
 
-fn set_disk_delay(world: &ChaosTestbed, delay: Duration) -> Result<()> {
+fn set_disk_delay(world: &World, delay: Duration) -> Result<()> {
     let mut nodes = world.cluster.nodes.iter();
     nodes.try_for_each(|node| slow_disk::set_delay(&node.member.server, delay))
 }
 
 /// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
 /// given.
-pub(super) async fn lost_disks(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn lost_disks(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let settings = world.cluster.settings.clone();
     let entries = settings.log_entries.unwrap_or(0);
     world.step(format!("wait for a log of {entries} entries"));
@@ -122,7 +122,7 @@ pub(super) async fn lost_disks(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 
 /// Fills the disk of one node or of all, then frees it. No acknowledged append may be lost. A
 /// standalone keeps answering and recovers without a restart.
-pub(super) async fn disk_full(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn disk_full(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let cluster = &mut world.cluster;
     let victims = match dice.below(9) {
         _ if cluster.settings.backend == Backend::Standalone => Vec::new(),
@@ -178,7 +178,7 @@ fn fill(path: &Path) -> Result<()> {
 
 /// Damages a stopped node's files. The node must refuse to start. Then a new node replaces it, with
 /// its own id and folder.
-pub(super) async fn damaged_disk(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn damaged_disk(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let victim = if dice.coin() {
         world.cluster.leader().await?
     } else {

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::ScenarioRng;
 use crate::Backend;
 use crate::client::Client;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// The master's machine goes silent, and stays so until the scorers have been compared.
-pub(super) async fn silent_master(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn silent_master(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.findings.set_tail_lost();
     world.step("silence the master's machine");
     for process in world.cluster.redis.iter().filter(|it| it.machine == 1) {
@@ -25,10 +25,7 @@ pub(super) async fn silent_master(world: &mut ChaosTestbed, dice: &mut ScenarioR
 }
 
 /// An operator moves the master. Under Sentinel the old one goes on taking writes.
-pub(super) async fn planned_failover(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn planned_failover(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.findings.set_tail_lost();
     world.step("order a failover");
     let command = match world.backend() {
@@ -48,7 +45,7 @@ pub(super) async fn planned_failover(
 
 /// Measures the time from a replica's promotion until it has an ingestor's append, and until every
 /// scorer has caught up with the messages before the promotion.
-async fn events_resume(world: &ChaosTestbed) -> Result<()> {
+async fn events_resume(world: &World) -> Result<()> {
     let limit = world.cluster.settings.settle_limit;
     world.step("wait for another master");
     let master = retry_promptly(limit, async || {

@@ -15,7 +15,7 @@ use super::processes::restart_each;
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 const OVERFILLED_NODE_BYTES: u64 = 256 << 20;
 
@@ -41,7 +41,7 @@ const LONG_LOG_SNAPSHOTS: f64 = 3.6;
 const TURNOVERS_MAX: u64 = 8;
 const STEPS_PER_TURNOVER: u64 = 25;
 
-pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.recover().await?;
     restart_store(world, dice, Some(OVERFILLED_NODE_BYTES)).await?;
 
@@ -75,7 +75,7 @@ pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Res
 
 /// The engine caches so many new blocks, or as many as `--fault-seconds` allows.
 async fn serve(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     engine: &mut LargeEngine,
     cache_blocks: u64,
     new_blocks: u64,
@@ -91,11 +91,7 @@ async fn serve(
 }
 
 /// Nearly fills the store, and replaces blocks until the log is in the state that the seed draws.
-async fn churn(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-    engine: &mut LargeEngine,
-) -> Result<()> {
+async fn churn(world: &mut World, dice: &mut ScenarioRng, engine: &mut LargeEngine) -> Result<()> {
     world.step("keep the store nearly full");
     if world.backend().is_redis() {
         // Redis writes a checkpoint about once a turnover.
@@ -126,19 +122,19 @@ async fn churn(
     Ok(())
 }
 
-async fn log_in_snapshots(world: &ChaosTestbed) -> Result<f64> {
+async fn log_in_snapshots(world: &World) -> Result<f64> {
     let metrics = world.cluster.nodes[0].member.server.metrics().await?;
     let bytes = |name| metrics.sum(name, &[]);
     Ok(bytes("kvatlas_store_raft_log_bytes") / bytes("kvatlas_store_raft_snapshot_bytes").max(1.0))
 }
 
-fn first_node_peak_mib(world: &ChaosTestbed) -> Result<u64> {
+fn first_node_peak_mib(world: &World) -> Result<u64> {
     let process = world.cluster.nodes[0].member.server.id()?;
     Ok(ResidentMemory::of(process)?.peak_bytes >> 20)
 }
 
 /// Kills a scorer, and the first node or the whole Raft store.
-async fn crash(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+async fn crash(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut nodes = world.cluster.node_ids();
     if world.backend().is_redis() {
         nodes.clear();
@@ -157,7 +153,7 @@ async fn crash(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
 /// As on Kubernetes, another limit comes with a restart. Redis gets its own limit in place of
 /// `node_bytes`.
 async fn restart_store(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     dice: &mut ScenarioRng,
     node_bytes: Option<u64>,
 ) -> Result<()> {

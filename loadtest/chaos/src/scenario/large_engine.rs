@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use loadtest_engines::LosslessPublisher;
+use loadtest_engines::Feed;
 use loadtest_testbed::Port;
 use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun, VllmVersion};
 use simulator::{event_batch, unix_time};
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 pub(crate) const MODEL: &str = "chaos-large";
 
@@ -25,32 +25,28 @@ const MESSAGES_IN_FLIGHT: u64 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct LargeEngine {
-    feed: LosslessPublisher,
+    feed: Feed,
     scorer: Client,
     /// The numbers of the cached prompts, oldest first.
     cached: VecDeque<u64>,
 }
 
 impl LargeEngine {
-    pub(super) async fn connect(world: &ChaosTestbed) -> Result<Self> {
+    pub(super) async fn connect(world: &World) -> Result<Self> {
         // Runs share a store, which remembers the engines of earlier ones.
         static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(10_000);
 
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let ingestor = world.cluster.ingestors[0].server.url(Port::Events);
         Ok(Self {
-            feed: LosslessPublisher::connect(&ingestor, number, MODEL).await?,
+            feed: Feed::connect(&ingestor, number, MODEL).await?,
             scorer: Client::new(world.cluster.scorers[0].grpc)?,
             cached: VecDeque::new(),
         })
     }
 
     /// Caches a new prompt. It replaces the oldest one if the cache would exceed `cache_blocks`.
-    pub(super) async fn serve(
-        &mut self,
-        world: &mut ChaosTestbed,
-        cache_blocks: u64,
-    ) -> Result<()> {
+    pub(super) async fn serve(&mut self, world: &mut World, cache_blocks: u64) -> Result<()> {
         let mut events = Vec::new();
         let blocks_needed = (self.cached.len() as u64 + 1) * PROMPT_BLOCKS;
         if blocks_needed > cache_blocks
@@ -77,7 +73,7 @@ impl LargeEngine {
         Ok(())
     }
 
-    pub(super) async fn clear(&mut self, world: &mut ChaosTestbed) -> Result<()> {
+    pub(super) async fn clear(&mut self, world: &mut World) -> Result<()> {
         self.cached.clear();
         self.publish(&[CacheEvent::Cleared]).await?;
         self.wait_for_index(world).await
@@ -88,7 +84,7 @@ impl LargeEngine {
         self.feed.publish(message.into()).await
     }
 
-    pub(super) async fn wait_for_index(&mut self, world: &mut ChaosTestbed) -> Result<()> {
+    pub(super) async fn wait_for_index(&mut self, world: &mut World) -> Result<()> {
         let began = Instant::now();
         let limit = world.cluster.settings.settle_limit;
 

@@ -11,7 +11,7 @@ use super::ScenarioRng;
 use super::nodes::cut_off;
 use crate::diagnosis::{BEYOND_GRACE, Cause};
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 use crate::{Backend, name};
 
 /// The only engine behind a proxy. A proxy would accept connections in place of a dead engine.
@@ -54,7 +54,7 @@ impl LastingFault {
     }
 }
 
-pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let drawn = LastingFault::of_seed(dice.seed, world.backend());
     let fault = world.cluster.settings.fault.unwrap_or(drawn);
     world.step(name(&fault));
@@ -80,23 +80,23 @@ pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Res
     Ok(())
 }
 
-fn any_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Result<NetworkParty> {
+fn any_node(world: &World, dice: &mut ScenarioRng) -> Result<NetworkParty> {
     let nodes = &world.cluster.nodes;
     let node = nodes.get(dice.below(nodes.len())).context("no nodes")?;
     Ok(node.member.who)
 }
 
-async fn kill(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+async fn kill(world: &mut World, who: NetworkParty) -> Result<Cause> {
     world.cluster.member(who)?.kill().await?;
     missing(world, who)
 }
 
-fn freeze(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+fn freeze(world: &mut World, who: NetworkParty) -> Result<Cause> {
     world.cluster.member(who)?.freeze()?;
     missing(world, who)
 }
 
-fn missing(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
+fn missing(world: &mut World, who: NetworkParty) -> Result<Cause> {
     Ok(match who {
         NetworkParty::Node(id) => Cause::store_node(id),
         NetworkParty::Scorer(index) => Cause::scorer(&world.cluster.scorers[index]),
@@ -104,14 +104,14 @@ fn missing(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Cause> {
     })
 }
 
-async fn kill_ingestors(world: &mut ChaosTestbed) -> Result<Cause> {
+async fn kill_ingestors(world: &mut World) -> Result<Cause> {
     for ingestor in &mut world.cluster.ingestors {
         ingestor.kill().await?;
     }
     Ok(no_ingestor())
 }
 
-fn freeze_ingestors(world: &ChaosTestbed) -> Result<Cause> {
+fn freeze_ingestors(world: &World) -> Result<Cause> {
     for ingestor in &world.cluster.ingestors {
         ingestor.freeze()?;
     }
@@ -122,7 +122,7 @@ fn no_ingestor() -> Cause {
     Cause::new("processes", "no ingestor")
 }
 
-async fn stop_engine_until_diagnosed(world: &ChaosTestbed) -> Result<()> {
+async fn stop_engine_until_diagnosed(world: &World) -> Result<()> {
     let cause = missing_engine(world, DEAD_ENGINE);
 
     // The first restart closes the engine's sockets, and is cancelled during its downtime.
@@ -135,7 +135,7 @@ async fn stop_engine_until_diagnosed(world: &ChaosTestbed) -> Result<()> {
 
 /// A held link would go unnoticed: the simulated engines have no ZMTP heartbeats, and the proxy's host
 /// answers TCP's keep-alive probes.
-fn cut_off_engine(world: &ChaosTestbed) -> Cause {
+fn cut_off_engine(world: &World) -> Cause {
     let engine = NetworkParty::Engine(CUT_OFF_ENGINE);
     let links = &world.cluster.links;
     for ingestor in &world.cluster.ingestors {
@@ -145,12 +145,12 @@ fn cut_off_engine(world: &ChaosTestbed) -> Cause {
 }
 
 /// The engines are in no pool, so KVAtlas knows them only by their KV events.
-fn missing_engine(world: &ChaosTestbed, number: usize) -> Cause {
+fn missing_engine(world: &World, number: usize) -> Cause {
     let socket = &world.cluster.event_sockets[number];
     Cause::new("events", Engine::address_of(number)).or(Cause::new("events", socket))
 }
 
-fn cut_off_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Cause {
+fn cut_off_node(world: &World, dice: &mut ScenarioRng) -> Cause {
     let nodes = world.cluster.node_ids();
     let victim = nodes[dice.below(nodes.len())];
 
@@ -158,7 +158,7 @@ fn cut_off_node(world: &ChaosTestbed, dice: &mut ScenarioRng) -> Cause {
     Cause::store_node(victim)
 }
 
-async fn kill_majority(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<Cause> {
+async fn kill_majority(world: &mut World, dice: &mut ScenarioRng) -> Result<Cause> {
     let mut nodes = world.cluster.node_ids();
     dice.shuffle(&mut nodes);
 

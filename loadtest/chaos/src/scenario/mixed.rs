@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::{Scenario, ScenarioRng};
 use crate::Backend;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 const FAULTS_PER_RUN: usize = 3;
 
@@ -29,7 +29,7 @@ pub(super) const FAULTS: [Scenario; 17] = [
 ];
 
 /// Before one fault in four, a process is killed and left down.
-pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut faults = Scenario::Mixed.faults(world.backend());
     dice.shuffle(&mut faults);
 
@@ -50,7 +50,7 @@ pub(super) async fn run(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Res
     Ok(())
 }
 
-async fn kill_any(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+async fn kill_any(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = super::processes::any_member(world, dice)?;
     world.step(format!("kill {chosen}, for now"));
     world.cluster.member(chosen)?.kill().await?;
@@ -59,7 +59,7 @@ async fn kill_any(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()
 }
 
 /// Starts the nodes that are down, if the fault would otherwise wait for a store without a majority.
-async fn keep_majority(world: &mut ChaosTestbed, fault: Scenario) -> Result<()> {
+async fn keep_majority(world: &mut World, fault: Scenario) -> Result<()> {
     let takes_a_node = matches!(
         fault,
         Scenario::LeaderKill | Scenario::Partition | Scenario::Freeze

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use super::ScenarioRng;
 use crate::Backend;
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// The delay of a slow link: an eighth of the shortest election timeout.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// SIGKILL of the leader. Appends must resume at another node before it is restarted.
-pub(super) async fn leader_kill(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn leader_kill(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     if world.backend() != Backend::Raft {
         return power_loss(world, dice).await;
     }
@@ -30,7 +30,7 @@ pub(super) async fn leader_kill(world: &mut ChaosTestbed, dice: &mut ScenarioRng
 }
 
 /// SIGKILL of all nodes at once.
-pub(super) async fn power_loss(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn power_loss(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.step("kill all nodes");
     let killed = Instant::now();
     for node in &mut world.cluster.nodes {
@@ -47,7 +47,7 @@ pub(super) async fn power_loss(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 }
 
 /// Cuts a node off for a while, in one of five ways.
-pub(super) async fn partition(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn partition(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let victim = if dice.coin() {
         leader
@@ -76,7 +76,7 @@ pub(super) async fn partition(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
 
 /// A follower falls behind and then becomes the only node that scorers reach. Scorers must not go
 /// back to its older state.
-async fn lagging(world: &mut ChaosTestbed, dice: &mut ScenarioRng, leader: u64) -> Result<()> {
+async fn lagging(world: &mut World, dice: &mut ScenarioRng, leader: u64) -> Result<()> {
     let behind = world.cluster.follower(dice.below(2)).await?;
     let links = world.cluster.links.clone();
     let others = other_nodes(world, behind);
@@ -98,7 +98,7 @@ async fn lagging(world: &mut ChaosTestbed, dice: &mut ScenarioRng, leader: u64) 
     Ok(())
 }
 
-pub(super) fn cut_off(world: &ChaosTestbed, victim: u64, kind: usize, quality: LinkQuality) {
+pub(super) fn cut_off(world: &World, victim: u64, kind: usize, quality: LinkQuality) {
     let links = &world.cluster.links;
     let node = NetworkParty::Node(victim);
     let (how, both_ways, quality) = match kind {
@@ -126,7 +126,7 @@ pub(super) fn cut_off(world: &ChaosTestbed, victim: u64, kind: usize, quality: L
     world.step(format!("cut node {victim} off {how} ({quality:?})"));
 }
 
-fn other_nodes(world: &ChaosTestbed, except: u64) -> Vec<NetworkParty> {
+fn other_nodes(world: &World, except: u64) -> Vec<NetworkParty> {
     let ids = world.cluster.node_ids().into_iter();
     ids.filter(|id| *id != except)
         .map(NetworkParty::Node)

@@ -12,7 +12,7 @@ use super::ScenarioRng;
 use super::processes::{CATCH_UP_LIMIT, restart_all, restart_each, restart_order};
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// Longer than a Raft leader takes to notice that all nodes are upgraded.
 const NEGOTIATION: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ const RELOAD: Duration = Duration::from_secs(12);
 
 /// Two of three nodes return under other addresses, one after the other. Ingestors and scorers keep
 /// their configuration: one address that answers is enough for them.
-pub(super) async fn new_addresses(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn new_addresses(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut nodes = world.cluster.node_ids();
     dice.shuffle(&mut nodes);
     world.last_ack.begin_gap();
@@ -43,7 +43,7 @@ pub(super) async fn new_addresses(world: &mut ChaosTestbed, dice: &mut ScenarioR
 
 /// Two of three nodes are lost for good. The third is recovered as a store of its own, and two new
 /// nodes join it.
-pub(super) async fn one_survivor(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn one_survivor(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let mut nodes = world.cluster.node_ids();
     dice.shuffle(&mut nodes);
     let survivor = nodes.pop().context("no nodes")?;
@@ -80,7 +80,7 @@ pub(super) async fn one_survivor(world: &mut ChaosTestbed, dice: &mut ScenarioRn
 }
 
 /// The lost nodes return with empty disks, as pods with new volumes do, and are then stopped again.
-async fn diagnose_lost_disks(world: &mut ChaosTestbed, lost: &[u64]) -> Result<()> {
+async fn diagnose_lost_disks(world: &mut World, lost: &[u64]) -> Result<()> {
     world.step(format!("nodes {lost:?} return with empty disks"));
     for id in lost {
         let node = world.cluster.node(*id)?;
@@ -99,10 +99,7 @@ async fn diagnose_lost_disks(world: &mut ChaosTestbed, lost: &[u64]) -> Result<(
 
 /// Adds an authority, renews the certificate and drops the old authority, under load. The rolling
 /// restart at the end makes the running processes connect with the new files.
-pub(super) async fn new_certificates(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn new_certificates(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let certificates = world.cluster.certificates.clone().context("no TLS")?;
     certificates.trust_new_authority()?;
     tokio::time::sleep(RELOAD).await;
@@ -116,7 +113,7 @@ pub(super) async fn new_certificates(
 /// The system begins with the older release. All processes but one that holds the state are
 /// upgraded, in random order, and rolled back. Then all are upgraded, and the new format comes on,
 /// if there is one.
-pub(super) async fn upgrade(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn upgrade(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let settings = world.cluster.settings.clone();
     let older = settings.other_release.context("no other release")?;
     // The older release takes a moment to put its own rules in force.

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use super::ScenarioRng;
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 /// Longer than a token's review takes to be renewed and to time out, and a call's deadline.
 const BEYOND_REVIEW: Duration = Duration::from_secs(66);
@@ -32,7 +32,7 @@ const BACKLOG_PROMPT_BLOCKS: u32 = 180;
 const FIRST_BACKLOG_PROMPT: u32 = 3_000_000_000;
 
 /// The API server closes connections, is silent, or answers after the scheduler's deadline.
-pub(super) async fn api_server(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn api_server(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let slow = LinkQuality::Delayed(world.cluster.settings.deadline);
     let quality = [LinkQuality::Cut, LinkQuality::Held, slow][dice.below(3)];
 
@@ -49,7 +49,7 @@ pub(super) async fn api_server(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 }
 
 /// The whole store is down or frozen, while the scheduler has its peak of requests.
-pub(super) async fn store_outage(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn store_outage(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     if dice.coin() {
         world.step("the store is down");
         for node in &mut world.cluster.nodes {
@@ -70,7 +70,7 @@ pub(super) async fn store_outage(world: &mut ChaosTestbed, dice: &mut ScenarioRn
 }
 
 /// A scorer loses the store, and then reads its backlog over a narrow link.
-pub(super) async fn lagging_scorer(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn lagging_scorer(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let scorer = NetworkParty::Scorer(dice.below(world.cluster.scorers.len()));
     let outage = if dice.coin() {
         LinkQuality::Cut
@@ -93,7 +93,7 @@ pub(super) async fn lagging_scorer(world: &mut ChaosTestbed, dice: &mut Scenario
     world.recover().await
 }
 
-fn set_links_to_store(world: &ChaosTestbed, from: NetworkParty, quality: LinkQuality) {
+fn set_links_to_store(world: &World, from: NetworkParty, quality: LinkQuality) {
     for id in world.cluster.node_ids() {
         world
             .cluster
@@ -103,7 +103,7 @@ fn set_links_to_store(world: &ChaosTestbed, from: NetworkParty, quality: LinkQua
 }
 
 /// Spreads the prompts over the time of the outage.
-async fn publish_backlog(world: &ChaosTestbed) -> Result<()> {
+async fn publish_backlog(world: &World) -> Result<()> {
     let began = Instant::now();
     let pause = world.fault_time(BEYOND_LEASE) / BACKLOG_PROMPTS;
 

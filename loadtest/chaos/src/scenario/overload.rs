@@ -18,8 +18,8 @@ use crate::client::Client;
 use crate::diagnosis::Cause;
 use crate::fleet::MODEL;
 use crate::links::NetworkParty;
-use crate::member::ProcessUnderTest;
-use crate::world::ChaosTestbed;
+use crate::member::Member;
+use crate::world::World;
 
 /// So little that the suite can overload the scorer from the same machine.
 const SCORER_CORES: f64 = 0.25;
@@ -42,7 +42,7 @@ const OVERLOAD_TIME: Duration = Duration::from_secs(8);
 /// From the end of a shortage until a scorer owes every answer again.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 
-pub(super) async fn cpu_limit(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn cpu_limit(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = any_member(world, dice)?;
     let cores = (1 + dice.below(3)) as f64 / 100.0;
     let member = world.cluster.member(chosen)?;
@@ -59,7 +59,7 @@ pub(super) async fn cpu_limit(world: &mut ChaosTestbed, dice: &mut ScenarioRng) 
 
 /// `None` for Redis, which may do its work within the limit and does not report its CPU time. Also for
 /// a standalone, which may have too little of it to answer `doctor`.
-fn cause_of_throttling(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Option<Cause>> {
+fn cause_of_throttling(world: &mut World, who: NetworkParty) -> Result<Option<Cause>> {
     let backend = world.backend();
     let process = world.cluster.member(who)?;
 
@@ -74,12 +74,12 @@ fn cause_of_throttling(world: &mut ChaosTestbed, who: NetworkParty) -> Result<Op
     })
 }
 
-fn limit(member: &ProcessUnderTest, cores: f64) -> Result<()> {
+fn limit(member: &Member, cores: f64) -> Result<()> {
     member.uptime.freeze();
     member.cgroup()?.limit_cpu(Some(cores))
 }
 
-async fn lift_limit(member: &ProcessUnderTest) -> Result<()> {
+async fn lift_limit(member: &Member) -> Result<()> {
     member.cgroup()?.limit_cpu(None)?;
     sleep(RECOVERY_TIME).await;
     member.uptime.run(Instant::now());
@@ -87,10 +87,7 @@ async fn lift_limit(member: &ProcessUnderTest) -> Result<()> {
 }
 
 /// The scorer must answer a part in time, refuse most of the rest, and stay ready.
-pub(super) async fn overloaded_scorer(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     // A scorer that catches up has less capacity than it will have later.
     world.recover().await?;
     let scorer = &world.cluster.scorers[dice.below(world.cluster.scorers.len())];
@@ -139,7 +136,7 @@ pub(super) async fn overloaded_scorer(
 }
 
 /// The findings of a standalone have no process's name.
-fn cause_of_overload(world: &ChaosTestbed, scorer: &ProcessUnderTest) -> Cause {
+fn cause_of_overload(world: &World, scorer: &Member) -> Cause {
     if world.backend() == Backend::Standalone {
         Cause::new("processes", "CPU time").or(Cause::new("calls", "scorer overload"))
     } else {
@@ -147,7 +144,7 @@ fn cause_of_overload(world: &ChaosTestbed, scorer: &ProcessUnderTest) -> Cause {
     }
 }
 
-fn judge(world: &ChaosTestbed, codes: &[Code]) -> Result<()> {
+fn judge(world: &World, codes: &[Code]) -> Result<()> {
     let count = |wanted| codes.iter().filter(|&&code| code == wanted).count() as u64;
     let answered = count(Code::Ok);
     let refused = count(Code::ResourceExhausted);

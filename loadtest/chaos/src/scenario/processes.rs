@@ -14,13 +14,13 @@ use crate::Backend;
 use crate::client::Client;
 use crate::fleet::{ANCHOR_BLOCKS, ENGINES};
 use crate::links::NetworkParty;
-use crate::world::ChaosTestbed;
+use crate::world::World;
 
 pub(super) const CATCH_UP_LIMIT: Duration = Duration::from_secs(60);
 
 /// SIGSTOP and SIGCONT of any process, or of the leader twice in a row. A leader that returns,
 /// perhaps by a snapshot, may then have to lead again.
-pub(super) async fn freeze(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn freeze(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let raft = world.backend() == Backend::Raft;
     if !raft || dice.coin() {
         return freeze_any(world, dice).await;
@@ -40,7 +40,7 @@ pub(super) async fn freeze(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> 
     Ok(())
 }
 
-async fn freeze_any(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+async fn freeze_any(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = any_member(world, dice)?;
     world.step(format!("freeze {chosen}"));
     world.cluster.member(chosen)?.freeze()?;
@@ -52,7 +52,7 @@ async fn freeze_any(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<
 
 /// A process runs for a tenth of the time, as under a low CPU limit. Each stop is shorter than an
 /// election timeout.
-pub(super) async fn slow_process(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn slow_process(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = any_member(world, dice)?;
     let stop = dice.milliseconds(100..700);
     world.step(format!("throttle {chosen}, with stops of {stop:?}"));
@@ -68,19 +68,19 @@ pub(super) async fn slow_process(world: &mut ChaosTestbed, dice: &mut ScenarioRn
     Ok(())
 }
 
-pub(super) fn any_member(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<NetworkParty> {
+pub(super) fn any_member(world: &mut World, dice: &mut ScenarioRng) -> Result<NetworkParty> {
     let members: Vec<_> = world.cluster.members().map(|member| member.who).collect();
     let chosen = members.get(dice.below(members.len()));
     chosen.copied().context("there are no processes")
 }
 
-async fn restart_engine(world: &ChaosTestbed, number: usize, downtime: Duration) -> Result<()> {
+async fn restart_engine(world: &World, number: usize, downtime: Duration) -> Result<()> {
     world.findings.count("engine_restarts", 1);
     let restarted = world.fleet.restart(number, downtime).await;
     restarted.with_context(|| format!("restart engine {number}"))
 }
 
-async fn thaw(world: &mut ChaosTestbed) -> Result<()> {
+async fn thaw(world: &mut World) -> Result<()> {
     world.step("thaw");
     for member in world.cluster.members() {
         member.thaw()?;
@@ -90,7 +90,7 @@ async fn thaw(world: &mut ChaosTestbed) -> Result<()> {
 
 /// Processes' wall clocks jump by hours in either direction while engines restart. The machine's
 /// clock and timeouts are not affected.
-pub(super) async fn clock_jump(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn clock_jump(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     for _ in 0..3 {
         let chosen = any_member(world, dice)?;
         let hours = dice.below(9) as i64 - 4;
@@ -110,10 +110,7 @@ pub(super) async fn clock_jump(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 }
 
 /// SIGTERM and a new start for every process, under load.
-pub(super) async fn rolling_restart(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn rolling_restart(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.last_ack.begin_gap();
     restart_all(world, dice, None).await?;
     if world.backend() == Backend::Raft {
@@ -124,7 +121,7 @@ pub(super) async fn rolling_restart(
 
 /// Restarts every process in random order, with `binary` if given.
 pub(super) async fn restart_all(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     dice: &mut ScenarioRng,
     binary: Option<&Path>,
 ) -> Result<()> {
@@ -132,7 +129,7 @@ pub(super) async fn restart_all(
     restart_each(world, dice, &order, binary).await
 }
 
-pub(super) fn restart_order(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Vec<NetworkParty> {
+pub(super) fn restart_order(world: &mut World, dice: &mut ScenarioRng) -> Vec<NetworkParty> {
     // Redis is left out: it has no replica here.
     let raft = world.backend() == Backend::Raft;
     let members = world.cluster.members().map(|member| member.who);
@@ -144,7 +141,7 @@ pub(super) fn restart_order(world: &mut ChaosTestbed, dice: &mut ScenarioRng) ->
 }
 
 pub(super) async fn restart_each(
-    world: &mut ChaosTestbed,
+    world: &mut World,
     dice: &mut ScenarioRng,
     order: &[NetworkParty],
     binary: Option<&Path>,
@@ -168,7 +165,7 @@ pub(super) async fn restart_each(
 }
 
 /// One of two ingestors on the same engines dies while an engine restarts.
-pub(super) async fn active_active(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn active_active(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     for _ in 0..2 {
         let chosen = dice.below(world.cluster.ingestors.len());
         world.step(format!("kill ingestor {chosen}"));
@@ -186,7 +183,7 @@ pub(super) async fn active_active(world: &mut ChaosTestbed, dice: &mut ScenarioR
 }
 
 /// A scorer dies and starts empty. Its first answer after readiness must be complete.
-pub(super) async fn cold_start(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn cold_start(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     let chosen = dice.below(world.cluster.scorers.len());
     world.step(format!("kill scorer {chosen}"));
     world.cluster.scorers[chosen].member.kill().await?;
@@ -208,10 +205,7 @@ pub(super) async fn cold_start(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 }
 
 /// Engines restart, some twice before any message arrives, some with their clocks set by an hour.
-pub(super) async fn engine_restarts(
-    world: &mut ChaosTestbed,
-    dice: &mut ScenarioRng,
-) -> Result<()> {
+pub(super) async fn engine_restarts(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     for _ in 0..4 {
         let engine = dice.below(ENGINES);
         if dice.below(4) == 0 {
@@ -227,7 +221,7 @@ pub(super) async fn engine_restarts(
 }
 
 /// Redis is killed and starts empty. The index must be rebuilt from the engines' replays.
-pub(super) async fn store_lost(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn store_lost(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     world.step("kill Redis and delete its data");
     world.findings.set_history_lost();
     let node = world.cluster.nodes.first_mut().context("no Redis")?;
@@ -246,7 +240,7 @@ pub(super) async fn store_lost(world: &mut ChaosTestbed, dice: &mut ScenarioRng)
 
 /// Drops an engine's packets for a while, events and replays alike, also for an ingestor that
 /// restarts meanwhile.
-pub(super) async fn silent_engines(world: &mut ChaosTestbed, dice: &mut ScenarioRng) -> Result<()> {
+pub(super) async fn silent_engines(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
     for _ in 0..3 {
         let engine = dice.below(ENGINES);
         world.step(format!("drop the packets of engine {engine}"));

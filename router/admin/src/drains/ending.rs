@@ -37,7 +37,7 @@ pub(super) struct OtherPickerReports {
 
 /// What one picker has seen of a drained engine.
 #[derive(Debug, Default)]
-pub(super) struct DrainEndTracker {
+pub(super) struct DrainEnding {
     was_present: bool,
     has_left: bool,
     /// The last sighting, and since when it has been that.
@@ -47,7 +47,7 @@ pub(super) struct DrainEndTracker {
     is_due: bool,
 }
 
-impl DrainEndTracker {
+impl DrainEnding {
     pub(super) fn observe(
         &mut self,
         sighting: DrainedEnginePresence,
@@ -134,7 +134,7 @@ mod tests {
     /// sighting, and what the one other picker says.
     fn due_at(steps: &[(u64, DrainedEnginePresence, Other)]) -> Option<u64> {
         let start = Instant::now();
-        let mut ending = DrainEndTracker::default();
+        let mut ending = DrainEnding::default();
 
         for &(second, sighting, other) in steps {
             let mut others = OtherPickerReports::default();
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn ended_drain_does_not_apply_to_a_successor_engine() {
         let start = Instant::now();
-        let mut ending = DrainEndTracker::default();
+        let mut ending = DrainEnding::default();
         ending.observe(Present, &OtherPickerReports::default(), start);
         ending.observe(LeftOut, &OtherPickerReports::default(), start);
 
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn drain_is_kept_until_the_picker_has_read_its_pool() {
-        let mut ending = DrainEndTracker::default();
+        let mut ending = DrainEnding::default();
         let held = [Unknown, LeftOut].map(|sighting| {
             ending.observe(sighting, &OtherPickerReports::default(), Instant::now());
             ending.is_held()

@@ -18,8 +18,8 @@ use router_monitor::{Engine, Engines, PoolSnapshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterDrains;
-use super::ending::{DrainEndTracker, OtherPickerReports};
-use super::memory::RememberedDrains;
+use super::ending::{DrainEnding, OtherPickerReports};
+use super::memory::DrainMemory;
 use super::pickers::PickerDrainReports;
 use super::{PoolDrain, PoolName};
 
@@ -44,7 +44,7 @@ pub struct DrainFollower {
     /// `epp.cluster`, or empty.
     pub(crate) cluster_name: String,
     has_scorers: bool,
-    memory: Mutex<RememberedDrains>,
+    memory: Mutex<DrainMemory>,
     /// `None` until any scorer has been heard.
     followed: Mutex<Option<BTreeMap<DrainId, FollowedDrain>>>,
 }
@@ -61,7 +61,7 @@ struct FollowedDrain {
     /// The engine is in no list, and may still answer requests of some picker. The store keeps the drain
     /// meanwhile, because `pool drain --wait` learns of those requests only through it.
     is_finishing: bool,
-    ending: DrainEndTracker,
+    ending: DrainEnding,
 }
 
 impl DrainFollower {
@@ -360,7 +360,7 @@ fn replace_drains(
             is_lifted: false,
             busy_addresses: BTreeSet::new(),
             is_finishing: false,
-            ending: DrainEndTracker::default(),
+            ending: DrainEnding::default(),
         });
         followed.insert(known.drain.id, known);
     }

@@ -21,7 +21,7 @@ const ENDED_MAX: usize = 4096;
 const CORRECTION_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct RememberedDrains {
+pub(super) struct DrainMemory {
     in_force: Vec<PoolDrain>,
     /// Oldest first.
     ended: VecDeque<DrainId>,
@@ -38,7 +38,7 @@ struct CorrectionAfterRestore {
     since: Instant,
 }
 
-impl RememberedDrains {
+impl DrainMemory {
     /// Takes the store's drains and its number of restores, and returns the drains to obey.
     pub(super) fn correct(
         &mut self,
@@ -142,20 +142,15 @@ mod tests {
         PoolDrain::from_record(record).expect("readable")
     }
 
-    fn obeyed(
-        memory: &mut RememberedDrains,
-        stored: &[u64],
-        restores: u64,
-        now: Instant,
-    ) -> Vec<u64> {
+    fn obeyed(memory: &mut DrainMemory, stored: &[u64], restores: u64, now: Instant) -> Vec<u64> {
         let stored = stored.iter().copied().map(drain).collect();
         let drains = memory.correct(stored, restores, now);
         ids(&drains).iter().map(|id| id.0).collect()
     }
 
     /// Drain 1 has ended after the backup, and drain 2 has begun.
-    fn restored(now: Instant) -> RememberedDrains {
-        let mut memory = RememberedDrains::default();
+    fn restored(now: Instant) -> DrainMemory {
+        let mut memory = DrainMemory::default();
         obeyed(&mut memory, &[1], 0, now);
         obeyed(&mut memory, &[2], 0, now);
         assert_eq!(memory.unwritten(), None);
@@ -201,7 +196,7 @@ mod tests {
     #[test]
     fn a_drain_that_returns_without_a_restore_has_not_ended() {
         let now = Instant::now();
-        let mut memory = RememberedDrains::default();
+        let mut memory = DrainMemory::default();
         for stored in [&[1][..], &[], &[1]] {
             assert_eq!(obeyed(&mut memory, stored, 0, now), stored);
         }

@@ -1,10 +1,10 @@
 //! The metrics for autoscalers, by pool, model and role.
 
 use common_server::metrics::{Scrape, ScrapedMetric, label_value};
-use router_decision::ModelScalingSignal;
+use router_decision::ModelNeed;
 
-pub(super) fn read(scrape: &mut Scrape, needs: &[ModelScalingSignal]) {
-    let by_model = |metric: &mut ScrapedMetric, value: fn(&ModelScalingSignal) -> f64| {
+pub(super) fn read(scrape: &mut Scrape, needs: &[ModelNeed]) {
+    let by_model = |metric: &mut ScrapedMetric, value: fn(&ModelNeed) -> f64| {
         for need in needs {
             let pool = label_value(&need.pool);
             let model = label_value(&need.model);
@@ -22,7 +22,7 @@ pub(super) fn read(scrape: &mut Scrape, needs: &[ModelScalingSignal]) {
             "kvatlas_epp_engines_needed",
             "Engines that the traffic of all pickers needs, with headroom",
         ),
-        ModelScalingSignal::engines_needed,
+        ModelNeed::engines_needed,
     );
     by_model(
         scrape.gauges(

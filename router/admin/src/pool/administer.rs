@@ -20,18 +20,17 @@ use crate::operators::{HttpError, authorize};
 
 /// The body of `POST /v1/pool/administer`.
 #[derive(Serialize, Deserialize)]
-#[serde(expecting = "struct Administration")]
-pub struct EngineActionRequest {
+pub struct Administration {
     /// `all`, `model=NAME` or one engine.
     pub engines: String,
     /// How long an engine may take.
-    #[serde(default = "EngineActionRequest::default_timeout_s")]
+    #[serde(default = "Administration::default_timeout_s")]
     pub timeout_s: u32,
     #[serde(flatten)]
     pub action: Action,
 }
 
-impl EngineActionRequest {
+impl Administration {
     #[must_use]
     pub const fn default_timeout_s() -> u32 {
         600
@@ -42,7 +41,7 @@ impl EngineActionRequest {
 pub(crate) async fn administer(
     State(admin): State<Arc<PoolAdmin>>,
     caller: Caller,
-    Json(request): Json<EngineActionRequest>,
+    Json(request): Json<Administration>,
 ) -> Result<Json<AdminCallResults>, HttpError> {
     authorize(&caller, &admin.operators)?;
 

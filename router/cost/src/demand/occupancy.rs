@@ -13,7 +13,7 @@ const UNKNOWN_PLACES_FACTOR: f64 = 2.0;
 const UNKNOWN_PLACES_MIN: f64 = 16.0;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct OccupiedEngines {
+pub(super) struct Occupancy {
     /// The engines for the running requests, with headroom.
     engines: f64,
     /// The requests that wait at the engines for capacity, and those that wait for something else.
@@ -23,7 +23,7 @@ pub(super) struct OccupiedEngines {
     batch: f64,
 }
 
-impl OccupiedEngines {
+impl Occupancy {
     pub(super) fn of(policy: &Policy, members: &[EngineInGroup]) -> Self {
         let loads = || members.iter().filter_map(|member| member.load.as_ref());
         let smallest_batch = f64::from(policy.saturated_waiting.max(1));

@@ -25,12 +25,12 @@ impl RankedCandidate {
 const SORTED_INSERT_MAX: usize = 32;
 
 /// Keeps the best `limit` entries.
-pub(super) struct CheapestCandidates {
+pub(super) struct Ranking {
     best: Vec<RankedCandidate>,
     limit: usize,
 }
 
-impl CheapestCandidates {
+impl Ranking {
     pub(super) fn new(limit: usize, candidates: usize) -> Self {
         let limit = limit.clamp(1, candidates.max(1));
         let capacity = if limit <= SORTED_INSERT_MAX {
@@ -92,7 +92,7 @@ mod tests {
             })
             .collect();
         let ranked = |limit: usize| {
-            let mut ranking = CheapestCandidates::new(limit, entries.len());
+            let mut ranking = Ranking::new(limit, entries.len());
             entries.iter().for_each(|entry| ranking.offer(*entry));
             ranking
                 .finish()

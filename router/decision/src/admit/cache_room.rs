@@ -24,11 +24,11 @@ use tokio::time::Instant;
 use self::holds::AdmissionHolds;
 use super::entry::Entry;
 use super::request_queue::Position;
-use super::supply::{EligibleCaches, EngineCapacitySource};
+use super::supply::{EligibleCaches, Supply};
 use crate::hash::{EnginesHash, RequirementsHash};
 
 pub(super) struct CacheAdmission {
-    supply: Arc<dyn EngineCapacitySource>,
+    supply: Arc<dyn Supply>,
     /// By the number of the request's [`Position`].
     reservations: HashMap<u64, Reservation>,
     pub(super) holds: AdmissionHolds,
@@ -66,7 +66,7 @@ struct EligibleCachesAndPeer {
 }
 
 impl CacheAdmission {
-    pub(super) fn new(supply: Arc<dyn EngineCapacitySource>) -> Self {
+    pub(super) fn new(supply: Arc<dyn Supply>) -> Self {
         Self {
             supply,
             reservations: HashMap::new(),

@@ -17,7 +17,7 @@ use super::flow_lengths;
 use super::other_queues::{CompetingRequest, OtherPickerQueues, OtherQueuesInPass};
 use super::ready_flows::ReadyFlows;
 use super::request_queue::{FlowId, Position, RequestQueue};
-use super::supply::{EngineCapacitySource, FreeCapacity};
+use super::supply::{FreeCapacity, Supply};
 use crate::hash::{EnginesHash, RequirementsHash};
 use crate::memory::tenants::{LimitAccount, TenantAllowance, TenantPermit, TenantRequestTracker};
 use crate::{FlowControlSettings, stable_hash};
@@ -29,7 +29,7 @@ const LISTED_MAX: usize = 32;
 pub(super) struct Dispatcher {
     picker: u64,
     /// `None` without flow control, where no request waits for capacity.
-    supply: Option<Arc<dyn EngineCapacitySource>>,
+    supply: Option<Arc<dyn Supply>>,
     pub(super) queue: RequestQueue<WaitingRequest>,
     pub(super) room: CacheAdmission,
     tenants: Arc<TenantRequestTracker>,
@@ -96,7 +96,7 @@ impl Dispatcher {
     pub(super) fn new(
         settings: &FlowControlSettings,
         picker: u64,
-        supply: Arc<dyn EngineCapacitySource>,
+        supply: Arc<dyn Supply>,
         tenants: &Arc<TenantRequestTracker>,
     ) -> Self {
         Self {
@@ -114,11 +114,7 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn reload(
-        &mut self,
-        settings: &FlowControlSettings,
-        supply: &Arc<dyn EngineCapacitySource>,
-    ) {
+    pub(super) fn reload(&mut self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
         self.supply = settings.enabled.then(|| Arc::clone(supply));
         self.queue.set_limits(settings.requests, settings.bytes);
         self.tenants.set_limits(settings);
@@ -526,7 +522,7 @@ impl DispatchPass {
     fn check(
         &mut self,
         request: &mut WaitingRequest,
-        supply: Option<&dyn EngineCapacitySource>,
+        supply: Option<&dyn Supply>,
         tenants: &TenantRequestTracker,
     ) -> WaitReason {
         let entry = &mut request.entry;
@@ -547,11 +543,7 @@ impl DispatchPass {
     }
 }
 
-fn capacity_for(
-    entry: &Entry,
-    supply: Option<&dyn EngineCapacitySource>,
-    enough: usize,
-) -> FreeCapacity {
+fn capacity_for(entry: &Entry, supply: Option<&dyn Supply>, enough: usize) -> FreeCapacity {
     supply.map_or(FreeCapacity::UNLIMITED, |supply| {
         supply.capacity(&entry.requirements, entry.flow.priority, enough)
     })

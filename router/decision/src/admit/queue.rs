@@ -23,11 +23,11 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cache_room::ages::RefusedRequestAges;
-use super::cache_room::evictions::EvictedContextsTopic;
+use super::cache_room::evictions::EvictionsTopic;
 use super::dispatch::{AdmissionGrant, Dispatcher};
 use super::entry::{Entry, WaitReason};
 use super::request_queue::{FlowId, Position};
-use super::supply::EngineCapacitySource;
+use super::supply::Supply;
 use super::waiting::QueuedRequestSummary;
 use crate::hash::RetriedRequestHash;
 use crate::memory::PickerMemory;
@@ -49,7 +49,7 @@ pub(super) struct Queue {
     pub(super) dispatcher: Mutex<Dispatcher>,
     pub(super) tenants: Arc<TenantRequestTracker>,
     pub(super) ages: RefusedRequestAges,
-    pub(super) evictions: EvictedContextsTopic,
+    pub(super) evictions: EvictionsTopic,
     /// Notified when a request has come, made progress or ended, here or at another picker.
     pub(super) changes: Arc<Notify>,
     /// Starts the dispatcher's task, which ignores all other events while the queue is empty.
@@ -90,7 +90,7 @@ struct PendingAdmission {
 impl Queue {
     pub(super) fn new(
         settings: &FlowControlSettings,
-        supply: Arc<dyn EngineCapacitySource>,
+        supply: Arc<dyn Supply>,
         memory: &PickerMemory,
         scorers: &Arc<Scorers>,
         stats: &Arc<DecisionStats>,
@@ -106,7 +106,7 @@ impl Queue {
             dispatcher: Mutex::new(Dispatcher::new(settings, picker, supply, &tenants)),
             tenants,
             ages: RefusedRequestAges::default(),
-            evictions: EvictedContextsTopic::new(Arc::clone(&memory.in_flight)),
+            evictions: EvictionsTopic::new(Arc::clone(&memory.in_flight)),
             changes,
             arrivals: Notify::new(),
             scorers: Arc::downgrade(scorers),
@@ -115,11 +115,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn reload(
-        &self,
-        settings: &FlowControlSettings,
-        supply: &Arc<dyn EngineCapacitySource>,
-    ) {
+    pub(super) fn reload(&self, settings: &FlowControlSettings, supply: &Arc<dyn Supply>) {
         self.dispatcher.lock().reload(settings, supply);
         self.settings.store(Arc::new(settings.clone()));
         self.changes.notify_one();

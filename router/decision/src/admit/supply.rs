@@ -9,7 +9,7 @@ use router_openai::Refused;
 use crate::hash::EnginesHash;
 use crate::request::Requirements;
 
-pub(crate) trait EngineCapacitySource: Send + Sync {
+pub(crate) trait Supply: Send + Sync {
     /// How many more requests with these requirements and this priority the engines and peers take. In a
     /// large pool, capacity beyond `enough` requests may be left out.
     fn capacity(&self, requirements: &Requirements, priority: i32, enough: usize) -> FreeCapacity;

@@ -6,13 +6,13 @@
 
 use router_discovery::TargetModel;
 
-use super::supply::{EngineCapacitySource, ModelAvailability};
+use super::supply::{ModelAvailability, Supply};
 use crate::RouteRequest;
 use crate::request::{ParsedRequest, Requirements};
 
 /// Takes the conversation's first target that has a working engine, and the second as its fallback.
 pub(super) fn choose_target(
-    supply: &dyn EngineCapacitySource,
+    supply: &dyn Supply,
     pool: Option<usize>,
     route: &RouteRequest,
     request: &mut ParsedRequest<'_>,
@@ -38,7 +38,7 @@ pub(super) fn choose_target(
 
 /// The target of a request for which none of the `weighted` targets is served.
 fn last_resort(
-    supply: &dyn EngineCapacitySource,
+    supply: &dyn Supply,
     weighted: &[TargetModel],
     weightless: &[TargetModel],
     requirements: &Requirements,
@@ -60,7 +60,7 @@ fn last_resort(
 }
 
 fn with_availability(
-    supply: &dyn EngineCapacitySource,
+    supply: &dyn Supply,
     targets: &[TargetModel],
     requirements: &Requirements,
     wanted: ModelAvailability,

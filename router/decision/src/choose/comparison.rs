@@ -2,7 +2,7 @@
 //!
 //! The cost itself is a pure function in `router/cost`. This file gathers its input, a [`Candidate`] for
 //! each rank of each engine. A new input of the cost is a field there, which
-//! [`CandidateComparer::candidates`] sets.
+//! [`Comparison::candidates`] sets.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::objective::TtftObjective;
 use crate::prefix::{ScoredPrompt, ScoredPromptWithEngines};
 use crate::{DecisionMode, stable_hash};
 
-pub(super) struct CandidateComparer<'a> {
+pub(super) struct Comparison<'a> {
     chooser: &'a Chooser,
     request: &'a AdmittedRequest<'a>,
     prompt: &'a ScoredPrompt,
@@ -59,7 +59,7 @@ impl CandidateTable<'_> {
     }
 }
 
-impl<'a> CandidateComparer<'a> {
+impl<'a> Comparison<'a> {
     pub(super) fn new(
         chooser: &'a Chooser,
         request: &'a AdmittedRequest<'a>,

@@ -17,13 +17,13 @@ use crate::admit::AdmittedRequest;
 use crate::decide::host_of;
 use crate::filter::{EligibleEngines, can_fetch, can_serve};
 use crate::memory::in_flight::LockedLedger;
-use crate::prefix::{ScoredPromptWithEngines, ScoresByEndpoint};
+use crate::prefix::{Holdings, ScoredPromptWithEngines};
 use crate::{FetchSettings, P2pSource};
 
 /// The P2P sources of one prompt.
 pub(super) struct P2pSources<'a> {
     settings: &'a FetchSettings,
-    holdings: &'a ScoresByEndpoint,
+    holdings: &'a Holdings,
     eligible: &'a EligibleEngines,
     /// Best first.
     offers: Vec<P2pSourceCandidate<'a>>,

@@ -8,7 +8,7 @@ use router_monitor::{Engine, Path};
 use router_openai::{Refused, RefusedKind};
 
 use super::Assignment;
-use super::comparison::CandidateComparer;
+use super::comparison::Comparison;
 use crate::admit::AdmittedRequest;
 use crate::filter::{EligibleEngines, keep_best};
 use crate::lifecycle::{is_sglang, prefill_attempt};
@@ -79,7 +79,7 @@ impl DisaggregatedPrefillRules {
     /// `None` if the decode engine computes the prompt itself. Otherwise `decode` is relieved of it.
     pub(super) fn assign(
         &self,
-        comparison: &CandidateComparer<'_>,
+        comparison: &Comparison<'_>,
         request: &AdmittedRequest<'_>,
         eligible: &EligibleEngines,
         decode: &mut Assignment,

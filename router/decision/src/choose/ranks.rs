@@ -15,7 +15,7 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::memory::Placement;
-use crate::prefix::ScoresByEndpoint;
+use crate::prefix::Holdings;
 
 /// Ranks whose prefixes differ by less than this share of the prompt count as equal.
 const PREFIX_GAIN_MIN: f64 = 1.0 / 16.0;
@@ -67,7 +67,7 @@ pub(super) fn route_of(path: ApiPath) -> RankHeaderApiGroup {
 /// One target for each rank of the engine, or one for all of it if its ranks cannot be named.
 pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
-    holdings: &ScoresByEndpoint,
+    holdings: &Holdings,
     route: RankHeaderApiGroup,
 ) -> SmallVec<[EngineOrRank<'a>; 1]> {
     let sample = engine.load();
@@ -104,7 +104,7 @@ pub(super) fn targets<'a>(
 fn loads_by_rank(
     engine: &Engine,
     sample: Option<&EngineMetricsSample>,
-    holdings: &ScoresByEndpoint,
+    holdings: &Holdings,
 ) -> SmallVec<[(u32, Option<Load>); 8]> {
     if let Some(sample) = sample
         && !sample.ranks.is_empty()

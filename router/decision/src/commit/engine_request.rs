@@ -13,19 +13,19 @@ use crate::{PREFILL_HEADER, PickerSettings, RANK_HEADER, RANK_HEADERS, SOURCE_HE
 /// Where endpoints have roles, not even a trusted client names the KV sources.
 const KV_SOURCE_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 
-pub(super) struct ForwardingEditRules {
+pub(super) struct EngineRequestRules {
     passes_priority: bool,
     trusts_clients: bool,
 }
 
 /// The fields are those of [`Routed`](crate::Routed).
-pub(super) struct ForwardingEdits {
+pub(super) struct EngineRequestEdits {
     pub(super) body: Option<Bytes>,
     pub(super) set_headers: Vec<(&'static str, String)>,
     pub(super) remove_headers: Vec<&'static str>,
 }
 
-impl ForwardingEditRules {
+impl EngineRequestRules {
     pub(super) fn new(settings: &PickerSettings) -> Self {
         Self {
             passes_priority: settings.pass_priority,
@@ -38,7 +38,7 @@ impl ForwardingEditRules {
         request: &AdmittedRequest<'_>,
         eligible: &EligibleEngines,
         choice: &Choice,
-    ) -> ForwardingEdits {
+    ) -> EngineRequestEdits {
         let engine = choice.decode.engine();
         let body = request
             .parsed
@@ -56,7 +56,7 @@ impl ForwardingEditRules {
             remove_headers.extend(KV_SOURCE_HEADERS);
         }
 
-        ForwardingEdits {
+        EngineRequestEdits {
             body: body.map(|body| body.bytes),
             set_headers: self.set_headers(request, choice),
             remove_headers,

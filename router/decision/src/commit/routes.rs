@@ -11,7 +11,7 @@ use proto_api::v1;
 
 use crate::choose::{Assignment, Choice};
 use crate::memory::Placement;
-use crate::prefix::{ScoredPrompt, ScoresByEndpoint};
+use crate::prefix::{Holdings, ScoredPrompt};
 use crate::request::prompt_hashes::PromptHashes;
 use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
 
@@ -91,7 +91,7 @@ impl RouteRecorder {
         &self,
         kind: v1::RouteKind,
         placement: Placement,
-        holdings: &ScoresByEndpoint,
+        holdings: &Holdings,
         keys: Option<&[u64]>,
     ) -> Option<v1::RecordRouteRequest> {
         let score = holdings.of(placement);
@@ -134,7 +134,7 @@ impl RouteRecorder {
 
 /// The prompt's keys for the endpoint's rendering, block size and profile. `None` if the endpoint's rank or
 /// its list of keys is unknown.
-fn token_keys(placement: Placement, holdings: &ScoresByEndpoint) -> Option<&[u64]> {
+fn token_keys(placement: Placement, holdings: &Holdings) -> Option<&[u64]> {
     if holdings.is_rank_unknown(placement) {
         return None;
     }

@@ -17,7 +17,7 @@ use crate::{ClientOrigin, KnownClient, REGIONS_HEADER};
 pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
 
 #[derive(Debug, Clone)]
-pub struct PeerForwardingParameters {
+pub struct ClusterHop {
     pub(crate) tenant: TenantHash,
     pub(crate) is_limited: bool,
     pub(crate) priority: i32,
@@ -30,7 +30,7 @@ pub struct PeerForwardingParameters {
     pub is_late_here: bool,
 }
 
-impl PeerForwardingParameters {
+impl ClusterHop {
     /// The headers for a peer. `reached` engines have had the request.
     #[must_use]
     pub fn headers(&self, peer: &Peer, reached: usize) -> Vec<(&'static str, String)> {

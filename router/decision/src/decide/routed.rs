@@ -9,7 +9,7 @@ use router_openai::{ApiPath, ModelNameRestorer, TransferBodyBuilder, parse_body}
 use serde_json::{Value, json};
 
 use crate::lifecycle::PrefillPrompt;
-use crate::{PeerForwardingParameters, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
+use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -48,7 +48,7 @@ pub struct Routed {
     /// Set if the model was renamed: restores the client's name in the response.
     pub model_name: Option<ModelNameRestorer>,
     /// Also set without peers, because one may appear before a retry. `None`: no peer gets the request.
-    pub cluster_hop: Option<PeerForwardingParameters>,
+    pub cluster_hop: Option<ClusterHop>,
     pub observer: Box<dyn ResponseObserver>,
 }
 

@@ -49,7 +49,7 @@ fn needed_groups<'s>(
 }
 
 impl Filter {
-    /// See [`EngineCapacitySource::predicted_wait`](crate::admit::EngineCapacitySource::predicted_wait).
+    /// See [`Supply::predicted_wait`](crate::admit::Supply::predicted_wait).
     pub(super) fn wait_behind(
         &self,
         requirements: &Requirements,

@@ -9,19 +9,19 @@ use router_monitor::EnginesByHashKey;
 use tokio::time::Instant;
 
 use crate::memory::body_hash::BodyHash;
-use crate::memory::fatal::{AttemptUpdate, EngineCrashingRequestTracker};
+use crate::memory::fatal::{AttemptUpdate, FatalRequests};
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 
 /// This picker may find an engine dead while the update is on its way.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct FatalAttemptsTopic {
-    requests: Arc<EngineCrashingRequestTracker>,
+    requests: Arc<FatalRequests>,
     keys: EnginesByHashKey,
 }
 
 impl FatalAttemptsTopic {
-    pub(super) fn new(requests: Arc<EngineCrashingRequestTracker>, keys: EnginesByHashKey) -> Self {
+    pub(super) fn new(requests: Arc<FatalRequests>, keys: EnginesByHashKey) -> Self {
         Self { requests, keys }
     }
 

@@ -47,7 +47,7 @@ const FAILURES_PER_BODY_MAX: usize = 32;
 const UNSENT_MAX: usize = 1_024;
 
 /// The bodies with which engines have lately failed, at all gateways of the pool.
-pub struct EngineCrashingRequestTracker {
+pub struct FatalRequests {
     bodies: Mutex<HashMap<BodyHash, BodyFailures>>,
     last_attempts: Mutex<HashMap<EngineId, BodyHash>>,
     unsent: Mutex<Vec<AttemptUpdate>>,
@@ -56,12 +56,12 @@ pub struct EngineCrashingRequestTracker {
 
 /// An attempt that its body's record allows. Dropping it leaves the record as it is.
 pub struct AllowedAttempt {
-    requests: Arc<EngineCrashingRequestTracker>,
+    requests: Arc<FatalRequests>,
     body: BodyHash,
     began_at: Instant,
     /// The engines that have answered a health check since `began_at`.
     proven_alive: Vec<EngineId>,
-    /// Its key in [`EngineCrashingRequestTracker::last_attempts`].
+    /// Its key in [`FatalRequests::last_attempts`].
     last_attempt_engine: Option<EngineId>,
 }
 
@@ -89,7 +89,7 @@ struct EngineFailure {
     died_at: Option<Instant>,
 }
 
-impl EngineCrashingRequestTracker {
+impl FatalRequests {
     pub(super) fn new(notifier: Arc<UpdateNotifier>) -> Arc<Self> {
         Arc::new(Self {
             bodies: Mutex::default(),
@@ -394,7 +394,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_bodies_are_bounded_and_forgotten_if_the_engine_lives() {
-        let requests = EngineCrashingRequestTracker::new(Arc::default());
+        let requests = FatalRequests::new(Arc::default());
         let engine = Engine::at(([127, 0, 0, 1], 1).into());
 
         for body in 0..BODIES_MAX as u64 + 2 {
@@ -411,7 +411,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_death_counts_once_for_several_failures_at_its_engine() {
-        let requests = EngineCrashingRequestTracker::new(Arc::default());
+        let requests = FatalRequests::new(Arc::default());
         let engine = Engine::at(([127, 0, 0, 1], 1).into());
         let body = BodyHash(0);
         let began = Instant::now();
@@ -435,7 +435,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn last_attempts_wait_for_each_other_at_one_engine_and_for_one_body() {
-        let requests = EngineCrashingRequestTracker::new(Arc::default());
+        let requests = FatalRequests::new(Arc::default());
         let engines = [1, 2].map(|port| Engine::at(([127, 0, 0, 1], port).into()));
         let death = || EngineFailure {
             engine: Arc::clone(&engines[0]),

@@ -25,7 +25,7 @@ use router_monitor::{Engine, EngineId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use self::known::SentPrefixTable;
+use self::known::KnownPrefixes;
 use self::recipients::{Recipient, Recipients};
 use self::sent_keys::RecentPrompts;
 use super::Placement;
@@ -46,7 +46,7 @@ fn retention(engine: &Engine) -> Duration {
 }
 
 pub(crate) struct PrefixMemory {
-    known: Mutex<SentPrefixTable>,
+    known: Mutex<KnownPrefixes>,
     recent: Mutex<RecentPrompts>,
     speculation: Duration,
     has_seen_response: AtomicBool,
@@ -257,7 +257,7 @@ impl PrefixMemory {
         self.known().recipients.contains_key(&hash)
     }
 
-    fn known(&self) -> MutexGuard<'_, SentPrefixTable> {
+    fn known(&self) -> MutexGuard<'_, KnownPrefixes> {
         self.known.lock()
     }
 }

@@ -10,7 +10,7 @@ use crate::memory::Placement;
 
 /// The matches of one prompt, by tokens or by text.
 #[derive(Debug, Default)]
-pub(crate) struct ScoresByEndpoint {
+pub(crate) struct Holdings {
     scores: Vec<v1::EndpointScore>,
     /// Indexes in `scores`, one for each rank.
     by_address: HashMap<SubsetEntry, SmallVec<[usize; 2]>>,
@@ -22,7 +22,7 @@ pub(crate) struct ScoresByEndpoint {
     rendering_by_address: HashMap<SubsetEntry, usize>,
 }
 
-impl ScoresByEndpoint {
+impl Holdings {
     /// Ignores scores whose endpoint is not an IP address: requests cannot be routed to a name.
     pub(super) fn new(scores: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
         let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(scores.len());
@@ -175,7 +175,7 @@ mod tests {
         }
     }
 
-    fn best(holdings: &ScoresByEndpoint, address: &str) -> Option<(u32, u32, Option<u32>)> {
+    fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
         let engine = router_monitor::Engine::at(address.parse().unwrap()).id;
         let (score, ranks) = (
             holdings.of(Placement::whole(engine))?,
@@ -200,7 +200,7 @@ mod tests {
             score("pod-1:80", 0, 9),
         ];
 
-        let holdings = ScoresByEndpoint::new(scores, Vec::new());
+        let holdings = Holdings::new(scores, Vec::new());
 
         assert_eq!(best(&holdings, "10.0.0.1:80"), Some((5, 1, Some(0))));
         assert_eq!(best(&holdings, "10.0.0.1:81"), None);

@@ -8,7 +8,7 @@ use router_discovery::EstimatedRoutingParameters;
 use router_monitor::{Engine, EngineId};
 use router_openai::MULTIMODAL_ITEM_BYTES;
 
-use super::{ScoresByEndpoint, compat};
+use super::{Holdings, compat};
 use crate::memory::Placement;
 use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
@@ -32,7 +32,7 @@ pub(crate) struct ScoredPrompt {
     /// the longest: see [`tokens_at`](Self::tokens_at).
     pub(crate) prompt_tokens: u32,
     /// The matches by tokens.
-    pub(crate) holdings: ScoresByEndpoint,
+    pub(crate) holdings: Holdings,
     /// `holdings` cover this many leading tokens of the prompt.
     pub(crate) counted_tokens: u32,
     /// Set while the scorer is behind a store: the clusters whose stores are all current.
@@ -56,7 +56,7 @@ impl ScoredPrompt {
             mode,
             fallback: None,
             prompt_tokens: guessed_tokens(bytes),
-            holdings: ScoresByEndpoint::default(),
+            holdings: Holdings::default(),
             counted_tokens: 0,
             current_clusters: None,
             index_age: Duration::ZERO,
@@ -105,7 +105,7 @@ impl ScoredPrompt {
             index_age: Duration::from_millis(response.age_ms.min(CURRENT_AGE_MS_MAX)),
             prompt_tokens,
             counted_tokens,
-            holdings: ScoresByEndpoint::new(response.endpoints, response.route_keys)
+            holdings: Holdings::new(response.endpoints, response.route_keys)
                 .with_renderings(response.renderings),
             peers: response.peers,
             trace: response.trace.unwrap_or_default(),
@@ -177,7 +177,7 @@ fn current_clusters(response: &v1::ScoreResponse) -> Option<Vec<String>> {
 /// The endpoints that were sent the same text before, by estimated routes.
 pub(crate) struct EstimatedRouteScores {
     pub(crate) rules: EstimatedRoutingParameters,
-    pub(crate) holdings: ScoresByEndpoint,
+    pub(crate) holdings: Holdings,
     /// The largest share of the text that an eligible endpoint has seen.
     best_share: f64,
 }
@@ -192,7 +192,7 @@ impl EstimatedRouteScores {
         scores.retain(compat::is_by_text_keys);
         let mut text_match = Self {
             rules,
-            holdings: ScoresByEndpoint::new(scores, Vec::new()),
+            holdings: Holdings::new(scores, Vec::new()),
             best_share: 0.0,
         };
 

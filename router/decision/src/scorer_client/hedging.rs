@@ -11,7 +11,7 @@ const WEIGHT: f64 = 1.0 / 16.0;
 
 /// A token bucket that refills more slowly while hedges lose.
 #[derive(Debug)]
-pub(super) struct HedgeRateLimiter {
+pub(super) struct Hedging {
     /// The most hedges per request.
     share: f64,
     state: Mutex<HedgeBudget>,
@@ -24,7 +24,7 @@ struct HedgeBudget {
     wins: f64,
 }
 
-impl HedgeRateLimiter {
+impl Hedging {
     pub(super) fn new(share: f64) -> Self {
         let state = HedgeBudget {
             saved: 1.0,
@@ -130,7 +130,7 @@ impl LatencyByPromptSize {
 mod tests {
     use super::*;
 
-    fn taken(hedging: &HedgeRateLimiter, requests: usize, won: bool) -> usize {
+    fn taken(hedging: &Hedging, requests: usize, won: bool) -> usize {
         let asked = (0..requests).filter(|_| {
             hedging.sent();
             let taken = hedging.take();
@@ -144,14 +144,14 @@ mod tests {
 
     #[test]
     fn hedged_requests_stay_within_their_budget() {
-        let share = taken(&HedgeRateLimiter::new(0.1), 1000, true);
+        let share = taken(&Hedging::new(0.1), 1000, true);
         assert!((90..=101).contains(&share), "{share}");
-        assert_eq!(taken(&HedgeRateLimiter::new(0.0), 1000, true), 0);
+        assert_eq!(taken(&Hedging::new(0.0), 1000, true), 0);
     }
 
     #[test]
     fn hedging_backs_off_if_hedges_never_win() {
-        let hedging = HedgeRateLimiter::new(0.1);
+        let hedging = Hedging::new(0.1);
         taken(&hedging, 2000, false);
         let share = taken(&hedging, 2000, false);
         assert!((1..=40).contains(&share), "{share}");

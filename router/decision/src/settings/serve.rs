@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// How ext_proc is served. The gateway takes `streams` and `decision_timeout` from here too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(expecting = "struct ServeSettings")]
 #[serde(default, deny_unknown_fields)]
-pub struct ExtProcSettings {
+pub struct ServeSettings {
     /// Serve TLS on `epp.grpc`.
     pub tls: bool,
     /// The directory with `tls.crt` and `tls.key` for `epp.grpc`. If unset, a self-signed
@@ -70,7 +69,7 @@ pub struct ExtProcSettings {
     pub test_endpoint_selection: bool,
 }
 
-impl Default for ExtProcSettings {
+impl Default for ServeSettings {
     fn default() -> Self {
         let secs = Duration::from_secs;
         Self {
@@ -94,7 +93,7 @@ impl Default for ExtProcSettings {
     }
 }
 
-impl ExtProcSettings {
+impl ServeSettings {
     pub fn validate(&self, errors: &mut ValidationErrors) {
         let size = |bytes: usize| ByteSize(bytes as u64);
         for (key, value) in [

@@ -7,8 +7,8 @@ use common_live::LiveViewHub;
 use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
-    Decide, FlowControlSettings, KnownClient, ModelScalingSignal, PickerSettings, RequestEvent,
-    Role, RouteRequest, Scorers, TenantHash,
+    Decide, FlowControlSettings, KnownClient, ModelNeed, PickerSettings, RequestEvent, Role,
+    RouteRequest, Scorers, TenantHash,
 };
 use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use router_monitor::{EngineMetricsSample, Outcome};
@@ -134,7 +134,7 @@ async fn while_crowded(pickers: &[Picker], work: impl Future<Output = ()>) {
     }
 }
 
-fn need(picker: &Picker, model: &str) -> Option<ModelScalingSignal> {
+fn need(picker: &Picker, model: &str) -> Option<ModelNeed> {
     let mut needs = picker.decider.needs().into_iter();
     needs.find(|need| need.model == model && need.role == Role::Decode)
 }

@@ -1,6 +1,6 @@
 //! Data-parallel ranks as candidates.
 
-use common_engine::{EngineKind, EngineReportedConfig, TransferRole};
+use common_engine::{EngineIdentity, EngineKind, TransferRole};
 use router_cost::Load;
 use router_decision::{End, RequestEvent, Routed};
 use router_discovery::{DeclaredBlockHashing, Strategy};
@@ -81,9 +81,9 @@ async fn a_rank_without_metrics_or_events_gets_requests() {
     answer.route_keys.clear();
     let scorer = answering(answer).await;
     let picker = picker(&scorer, &[]);
-    picker.engine(A).identified(EngineReportedConfig {
+    picker.engine(A).identified(EngineIdentity {
         ranks: 0..4,
-        ..EngineReportedConfig::default()
+        ..EngineIdentity::default()
     });
 
     let mut in_flight = Vec::new();
@@ -144,10 +144,10 @@ async fn rank_header_is_omitted_on_apis_where_the_vllm_version_ignores_it() {
         ("0.33.0", responses(), true),
     ] {
         let picker = picker(&scorer, &[(0, 0), (1, 0)]);
-        picker.engine(A).identified(EngineReportedConfig {
+        picker.engine(A).identified(EngineIdentity {
             kind: EngineKind::Vllm,
             version: Some(version.to_owned()),
-            ..EngineReportedConfig::default()
+            ..EngineIdentity::default()
         });
 
         let routed = picker.route(request).await.ok().unwrap();
@@ -165,9 +165,9 @@ async fn decode_only_engine_is_the_last_choice_in_a_pool_without_roles() {
     .await;
     let view = pool(Strategy::Tracking(DeclaredBlockHashing::default()), &[A, B]);
     let picker = Picker::with(view, &[&scorer], patient());
-    let decodes = EngineReportedConfig {
+    let decodes = EngineIdentity {
         role: Some(TransferRole::Decode),
-        ..EngineReportedConfig::default()
+        ..EngineIdentity::default()
     };
 
     picker.engine(A).identified(decodes.clone());

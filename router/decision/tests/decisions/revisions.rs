@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_engine::{EngineKind, EngineReportedConfig, WeightsRevision};
+use common_engine::{EngineIdentity, EngineKind, WeightsRevision};
 use router_cost::Load;
 use router_decision::{PREFILL_HEADER, PickerSettings, Routed};
 use router_discovery::{PoolEndpoint, PoolView, Strategy};
@@ -137,7 +137,7 @@ async fn a_decode_engine_that_joins_waits_for_its_first_check() {
     let picker = fleet(EngineKind::Sglang, true, &[HERE], &[HERE, THERE]);
     picker
         .engine("10.0.0.1:8000")
-        .identified(EngineReportedConfig::default());
+        .identified(EngineIdentity::default());
     assert_pairs_match(&picker).await;
 }
 

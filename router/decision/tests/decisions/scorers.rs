@@ -222,7 +222,7 @@ async fn in_flight_score_requests_are_bounded() {
     let one = ScorerDouble::start(Does::Silent).await;
     let scorers = std::sync::Arc::new(Scorers::start(PickerSettings {
         scorers: vec![one.address.to_string()],
-        serve: router_decision::ExtProcSettings {
+        serve: router_decision::ServeSettings {
             streams_max: 1,
             ..Default::default()
         },

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::{EngineKind, EngineReportedConfig};
+use common_engine::{EngineIdentity, EngineKind};
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
@@ -143,7 +143,7 @@ async fn kv_fetch_uses_only_sources_with_the_best_matching_model_weights() {
         let (picker, _scorer) = fetching(view, vec![holding(HOLDER, 0)], |_| {}).await;
         list_roots(&picker, EngineKind::Vllm);
         for engine in picker.engines.current().all() {
-            engine.identified(EngineReportedConfig::default());
+            engine.identified(EngineIdentity::default());
         }
 
         let (_, source) = way(&picker, chat()).await;

@@ -13,7 +13,7 @@ use crate::manifest::{
 };
 
 /// The objects of the cluster that concern one pool.
-pub(super) struct KubernetesObjectCache {
+pub(super) struct ClusterObjects {
     pool: ResourceName,
     /// The pool, if settings describe it.
     configured: Option<InferencePool>,
@@ -54,7 +54,7 @@ impl ObjectsOfKind {
     }
 }
 
-impl KubernetesObjectCache {
+impl ClusterObjects {
     pub(super) fn new(pool: ResourceName, settings: &KubernetesSettings) -> Self {
         let configured = |(selector, ports)| InferencePool {
             name: pool.clone(),

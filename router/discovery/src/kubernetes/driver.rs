@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::KubernetesSettings;
-use super::cluster::KubernetesObjectCache;
+use super::cluster::ClusterObjects;
 use super::deletion_costs::{CostWriter, PatchRoundEvent};
 use super::follow::{ResourceChange, ResourceWatcher, WatchProgress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, DepartedPodStatus, PodChecks};
@@ -43,7 +43,7 @@ pub(super) fn start(
     let (changes, inbox) = mpsc::channel(INBOX_CAPACITY);
 
     let mut driver = KubernetesDriver {
-        cluster: KubernetesObjectCache::new(pool.clone(), &settings),
+        cluster: ClusterObjects::new(pool.clone(), &settings),
         resolved: ResolvedPool::default(),
         tracker: DepartureTracker::new(settings.departure_grace),
         costs: CostWriter::new(settings.deletion_costs.clone()),
@@ -87,7 +87,7 @@ struct KubernetesDriver {
     settings: KubernetesSettings,
     client: Client,
     pool: ResourceName,
-    cluster: KubernetesObjectCache,
+    cluster: ClusterObjects,
     /// The pool behind the last view.
     resolved: ResolvedPool,
     /// The errors at the time of the last view.

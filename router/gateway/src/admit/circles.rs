@@ -3,7 +3,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quick_cache::sync::Cache;
-use router_monitor::{Engines, GatewayChain, GatewayLoopError};
+use router_monitor::{Engines, GatewayChain, LoopError};
 use router_openai::{Refused, RefusedKind};
 
 /// `NUMBER;GATEWAYS`: a random number of the request, and the [`GatewayChain`] that it has passed. Clients
@@ -12,7 +12,7 @@ pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-via
 
 const DEAD_ENDS_MAX: usize = 4_096;
 
-pub(crate) struct ForwardingLoopGuard {
+pub(crate) struct LoopGuard {
     /// The numbers of requests that have found only a circle behind this gateway. Every gateway tries several
     /// endpoints, so a request would otherwise pass the replicas of a circle in every order.
     dead_ends: Cache<u64, ()>,
@@ -24,7 +24,7 @@ pub(crate) struct VisitedGateways {
     gateways: GatewayChain,
 }
 
-impl Default for ForwardingLoopGuard {
+impl Default for LoopGuard {
     fn default() -> Self {
         Self {
             dead_ends: Cache::new(DEAD_ENDS_MAX),
@@ -32,7 +32,7 @@ impl Default for ForwardingLoopGuard {
     }
 }
 
-impl ForwardingLoopGuard {
+impl LoopGuard {
     pub(crate) fn admit(
         &self,
         headers: &HeaderMap,
@@ -40,7 +40,7 @@ impl ForwardingLoopGuard {
     ) -> Result<VisitedGateways, Refused> {
         let (number, passed) = match read_via(headers) {
             Some((number, _)) if self.dead_ends.contains_key(&number) => {
-                return Err(refusal(GatewayLoopError::Returned));
+                return Err(refusal(LoopError::Returned));
             }
             Some(via) => via,
             None => (rand::random(), GatewayChain::default()),
@@ -73,7 +73,7 @@ fn read_via(headers: &HeaderMap) -> Option<(u64, GatewayChain)> {
     Some((number, GatewayChain::read(gateways)))
 }
 
-fn refusal(error: GatewayLoopError) -> Refused {
+fn refusal(error: LoopError) -> Refused {
     let message = format!(
         "this request {error}: gateways list each other in a circle, so remove the endpoint that leads \
          back, or make it a peer"

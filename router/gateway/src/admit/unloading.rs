@@ -1,7 +1,7 @@
 //! Recognizes a request that makes Ollama unload its model. That affects all clients, so it counts as
 //! administration.
 
-use router_openai::{ModelAndConnectionFields, Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind, SteeringFields};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -24,8 +24,7 @@ impl Gateway {
 
         let headers = request.deciding_headers();
         let deadline = Instant::now() + self.settings.decision_timeout;
-        let reading =
-            ModelAndConnectionFields::read(&self.decoder, &headers, &request.body, deadline);
+        let reading = SteeringFields::read(&self.decoder, &headers, &request.body, deadline);
         if Box::pin(reading).await?.unloads_model {
             let message = "this `keep_alive` unloads the model for all clients, which needs \
                            an API key with administration=true, or `gateway.administration`: \

@@ -12,8 +12,8 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{
-    ChunkProgressSignal, ModelNameRestorer, PrefillDecodeMerger, Refused, RefusedKind,
-    ResponseFault, ResponseTap,
+    ChunkProgressSignal, Joiner, ModelNameRestorer, Refused, RefusedKind, ResponseFault,
+    ResponseTap,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
@@ -49,7 +49,7 @@ pub(crate) struct ProxiedBody {
     observer: Option<Box<dyn ResponseObserver>>,
     allowed: Option<Box<AllowedAttempt>>,
     /// `None` where no prefill engine has a part in the answer.
-    joiner: Option<Box<PrefillDecodeMerger>>,
+    joiner: Option<Box<Joiner>>,
     tap: ResponseTap,
     /// `None` where the answer names the model as the client did.
     model_name: Option<ModelNameRestorer>,
@@ -91,7 +91,7 @@ impl ProxiedBody {
         let joiner = answer
             .prefill_half
             .filter(|_| head.status.is_success())
-            .and_then(|half| PrefillDecodeMerger::for_response(half, header))
+            .and_then(|half| Joiner::for_response(half, header))
             .map(Box::new);
         if model_name.is_some() || joiner.is_some() {
             head.headers.remove(CONTENT_LENGTH);

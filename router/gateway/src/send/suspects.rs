@@ -10,12 +10,12 @@ use super::EnginePath;
 use super::retry_policy::{AttemptHealthVerdict, KvSourceKind, blame};
 
 #[derive(Default)]
-pub(super) struct SuspectedFailures {
+pub(super) struct Suspects {
     engines: Vec<Attempt>,
     paths: Vec<(EnginePath, PathFault)>,
 }
 
-impl SuspectedFailures {
+impl Suspects {
     pub(super) fn has_path_to(&self, engine: &Arc<Engine>) -> bool {
         self.paths.iter().any(|(path, _)| path.engine == *engine)
     }
@@ -86,7 +86,7 @@ impl SuspectedFailures {
     }
 }
 
-impl Drop for SuspectedFailures {
+impl Drop for Suspects {
     /// The client has left during a retry, perhaps because SGLang's failing pair has taken so long.
     fn drop(&mut self) {
         for (path, fault) in &self.paths {

@@ -32,7 +32,7 @@ pub struct GatewayChain(Vec<u64>);
 
 /// Why a gateway cannot join a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum GatewayLoopError {
+pub enum LoopError {
     #[error("has come back to a gateway that it had passed")]
     Returned,
     #[error("has passed {GATEWAYS_MAX} gateways")]
@@ -40,10 +40,10 @@ pub enum GatewayLoopError {
 }
 
 #[derive(Default)]
-pub(crate) struct GatewayLoopEvidence {
+pub(crate) struct LoopEvidence {
     /// Has only the endpoints that are gateways.
     chains: Mutex<HashMap<EngineId, GatewayChain>>,
-    last_refusal: Mutex<Option<(GatewayLoopError, Instant)>>,
+    last_refusal: Mutex<Option<(LoopError, Instant)>>,
 }
 
 impl GatewayChain {
@@ -55,12 +55,12 @@ impl GatewayChain {
         Self(ids.take(GATEWAYS_MAX).collect())
     }
 
-    fn with(mut self, gateway: u64) -> Result<Self, GatewayLoopError> {
+    fn with(mut self, gateway: u64) -> Result<Self, LoopError> {
         if self.0.contains(&gateway) {
-            return Err(GatewayLoopError::Returned);
+            return Err(LoopError::Returned);
         }
         if self.0.len() >= GATEWAYS_MAX {
-            return Err(GatewayLoopError::TooLong);
+            return Err(LoopError::TooLong);
         }
 
         self.0.push(gateway);
@@ -81,7 +81,7 @@ impl fmt::Display for GatewayChain {
 
 impl Engines {
     /// Adds this gateway to those that a request has passed. An error becomes a finding.
-    pub fn join_chain(&self, passed: GatewayChain) -> Result<GatewayChain, GatewayLoopError> {
+    pub fn join_chain(&self, passed: GatewayChain) -> Result<GatewayChain, LoopError> {
         passed.with(self.shared.id).inspect_err(|error| {
             *self.shared.circles.last_refusal.lock() = Some((*error, Instant::now()));
         })
@@ -164,7 +164,7 @@ impl Engine {
     }
 }
 
-impl GatewayLoopEvidence {
+impl LoopEvidence {
     pub(crate) fn forget_departed(&self, snapshot: &PoolSnapshot) {
         self.chains
             .lock()

@@ -3,9 +3,7 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-use common_engine::{
-    EngineRelease, EngineReportedConfig, KvConnector, RankHeaderApiGroup, TransferRole,
-};
+use common_engine::{EngineIdentity, EngineRelease, KvConnector, RankHeaderApiGroup, TransferRole};
 
 use crate::Engine;
 
@@ -61,7 +59,7 @@ impl Engine {
         self.reported(|identity| identity.bootstrap_port)
     }
 
-    /// See [`EngineReportedConfig::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
+    /// See [`EngineIdentity::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
     pub fn reported_ranks(&self) -> Option<Range<u32>> {
         let process = self.process.lock();
         let identity = process.identity.as_ref()?;
@@ -113,7 +111,7 @@ impl Engine {
     }
 
     /// Takes the identity of an engine that is not polled.
-    pub fn identified(&self, identity: EngineReportedConfig) {
+    pub fn identified(&self, identity: EngineIdentity) {
         let mut process = self.process.lock();
         process.identity = Some(identity);
         process.has_told_identity = true;
@@ -123,7 +121,7 @@ impl Engine {
         self.shared.description_changed();
     }
 
-    fn reported<T>(&self, read: impl FnOnce(&EngineReportedConfig) -> Option<T>) -> Option<T> {
+    fn reported<T>(&self, read: impl FnOnce(&EngineIdentity) -> Option<T>) -> Option<T> {
         self.process.lock().identity.as_ref().and_then(read)
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::MonitorSettings;
-use crate::clusters::GatewayLoopEvidence;
+use crate::clusters::LoopEvidence;
 use crate::health::PoolHealthBaseline;
 use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
@@ -25,7 +25,7 @@ const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
 pub(crate) struct SharedPoolState {
     /// Random, so that a gateway recognises its own load, and requests that it has passed on.
     pub(crate) id: u64,
-    pub(crate) circles: GatewayLoopEvidence,
+    pub(crate) circles: LoopEvidence,
     pub(crate) settings: MonitorSettings,
     pub(crate) scrapes: AtomicU64,
     pub(crate) scrapes_shared: AtomicU64,

@@ -25,7 +25,7 @@ const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
 const QUEUED_FOR: Duration = Duration::from_secs(100);
 
 /// Dropping it without an outcome means that the client has left.
-pub struct PendingPrefillDecodeAttempts {
+pub struct PairWait {
     /// The prefill engine's attempt, and the decode engine's. `None` after the end.
     attempts: Option<[Attempt; 2]>,
     began: Instant,
@@ -38,7 +38,7 @@ struct PrefillPromptCountGuard {
     size: PromptProfile,
 }
 
-impl PendingPrefillDecodeAttempts {
+impl PairWait {
     #[must_use]
     pub fn new(prefill: Attempt, decode: Attempt) -> Self {
         let prompt =
@@ -146,7 +146,7 @@ fn set_timing(attempt: &mut Attempt, is_suspect: bool) {
     }
 }
 
-impl Drop for PendingPrefillDecodeAttempts {
+impl Drop for PairWait {
     fn drop(&mut self) {
         if let Some([prefill, decode]) = &self.attempts {
             let is_explained =

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineKind, EngineReportedConfig, ModelList, TlsFailureKind};
+use common_engine::{EngineClient, EngineIdentity, EngineKind, ModelList, TlsFailureKind};
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -298,9 +298,9 @@ impl Engine {
         process.identified_at = is_current.then(Instant::now);
         process.has_told_identity |= answer.is_some();
 
-        let unknown = || EngineReportedConfig {
+        let unknown = || EngineIdentity {
             kind: kind.unwrap_or_default(),
-            ..EngineReportedConfig::default()
+            ..EngineIdentity::default()
         };
         let identity = answer
             .or_else(|| process.identity.clone())

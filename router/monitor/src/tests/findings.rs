@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use common_engine::{
-    EngineKind, EngineReportedConfig, ModelList, RankHeaderApiGroup, TransferRole,
-};
+use common_engine::{EngineIdentity, EngineKind, ModelList, RankHeaderApiGroup, TransferRole};
 use router_cost::Load;
 use router_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
@@ -14,7 +12,7 @@ use crate::{EngineMetricsSample, Engines, MonitorSettings};
 const ROLE: &str = "llm-d.ai/role";
 
 /// The engines `e1`, `e2` and so on, which all have these labels and this identity.
-fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineReportedConfig) -> Engines {
+fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineIdentity) -> Engines {
     let endpoint = |host: u8| {
         let mut endpoint = PoolEndpoint::new(format!("e{host}"), ([10, 0, 0, host], 80).into());
         for (name, value) in labels {
@@ -31,7 +29,7 @@ fn pool(count: u8, labels: &[(&str, &str)], identity: &EngineReportedConfig) -> 
     identified(view, identity)
 }
 
-fn identified(view: PoolView, identity: &EngineReportedConfig) -> Engines {
+fn identified(view: PoolView, identity: &EngineIdentity) -> Engines {
     let (_, views) = watch::channel(Arc::new(view));
     let engines = Engines::new(MonitorSettings::default(), views).unwrap();
     for engine in engines.current().all() {
@@ -40,12 +38,12 @@ fn identified(view: PoolView, identity: &EngineReportedConfig) -> Engines {
     engines
 }
 
-fn sglang(role: TransferRole) -> EngineReportedConfig {
-    EngineReportedConfig {
+fn sglang(role: TransferRole) -> EngineIdentity {
+    EngineIdentity {
         kind: EngineKind::Sglang,
         role: Some(role),
         bootstrap_port: Some(9001),
-        ..EngineReportedConfig::default()
+        ..EngineIdentity::default()
     }
 }
 
@@ -68,10 +66,7 @@ fn role_label_that_differs_from_the_reported_role_is_a_finding() {
                 "{label:?} {reported:?}"
             );
         }
-        assert_eq!(
-            pool(1, &labels, &EngineReportedConfig::default()).findings(),
-            []
-        );
+        assert_eq!(pool(1, &labels, &EngineIdentity::default()).findings(), []);
     }
 }
 
@@ -90,7 +85,7 @@ fn an_engine_with_the_label_decode_computes_prompts_unless_there_is_a_prefill_en
             prefill_endpoints,
             ..PoolView::default()
         };
-        let engines = identified(view, &EngineReportedConfig::default());
+        let engines = identified(view, &EngineIdentity::default());
         engines.publish();
         assert_eq!(
             engines.descriptions().borrow()[0].only_decodes,
@@ -123,10 +118,10 @@ fn a_bootstrap_port_that_differs_is_a_finding() {
 
 #[test]
 fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() {
-    let vllm = |version: &str| EngineReportedConfig {
+    let vllm = |version: &str| EngineIdentity {
         kind: EngineKind::Vllm,
         version: Some(version.to_owned()),
-        ..EngineReportedConfig::default()
+        ..EngineIdentity::default()
     };
     let engines = pool(1, &[], &vllm("0.32.0"));
     let engine = Arc::clone(&engines.current().engines[0]);
@@ -140,7 +135,7 @@ fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() 
 
 #[test]
 fn several_engines_behind_one_address_are_a_finding_not_endless_restarts() {
-    let engines = pool(1, &[], &EngineReportedConfig::default());
+    let engines = pool(1, &[], &EngineIdentity::default());
     let engine = Arc::clone(&engines.current().engines[0]);
     for start_ms in [2, 1].repeat(20) {
         let mut sample = EngineMetricsSample::of(Load::default());
@@ -165,7 +160,7 @@ fn a_decode_engine_whose_weights_no_prefill_engine_has_is_a_finding() {
         prefill_endpoints: vec![endpoint(2)],
         ..PoolView::default()
     };
-    let engines = identified(view, &EngineReportedConfig::default());
+    let engines = identified(view, &EngineIdentity::default());
     let snapshot = engines.current();
 
     for (reports, expected) in [

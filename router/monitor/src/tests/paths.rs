@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{
     Engine, EngineMetricsSample, EngineState, Engines, ExpectedTransfer, MonitorSettings, Outcome,
-    Path, PathFault, PendingPrefillDecodeAttempts, PromptProfile, TransferKind,
+    PairWait, Path, PathFault, PromptProfile, TransferKind,
 };
 
 /// The prefill engines `p` and `q`, and the decode engines `a` and `b`.
@@ -51,9 +51,9 @@ fn seen(engines: &Engines) -> String {
         .collect()
 }
 
-fn wait_at(prefill: &Arc<Engine>, decode: &Arc<Engine>) -> PendingPrefillDecodeAttempts {
+fn wait_at(prefill: &Arc<Engine>, decode: &Arc<Engine>) -> PairWait {
     let prompt = Some(PromptProfile::default());
-    PendingPrefillDecodeAttempts::new(prefill.attempt(prompt), decode.attempt(prompt))
+    PairWait::new(prefill.attempt(prompt), decode.attempt(prompt))
 }
 
 async fn seconds(count: u64) {
@@ -142,7 +142,7 @@ async fn short_prompt_is_not_stuck_while_a_long_one_occupies_its_prefill_engine(
         tokens: 2000,
         ..PromptProfile::default()
     });
-    let long = PendingPrefillDecodeAttempts::new(p.attempt(long), b.attempt(long));
+    let long = PairWait::new(p.attempt(long), b.attempt(long));
     let short = wait_at(&p, &a);
 
     seconds(80).await;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_engine::EngineReportedConfig;
+use common_engine::EngineIdentity;
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
 use router_cost::Load;
@@ -118,9 +118,9 @@ async fn shared_sample_does_not_make_an_engine_reachable() {
 async fn shared_sample_that_lacks_ranks_is_ignored() {
     for (ranks, is_taken) in [(0..2, false), (0..4, true)] {
         let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
-        pickers[1].first().identified(EngineReportedConfig {
+        pickers[1].first().identified(EngineIdentity {
             ranks: 0..4,
-            ..EngineReportedConfig::default()
+            ..EngineIdentity::default()
         });
 
         let mut sample = EngineMetricsSample::of(Load::default());

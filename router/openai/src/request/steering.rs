@@ -82,7 +82,7 @@ pub fn steering_in(headers: &Headers) -> impl Iterator<Item = &'static str> {
 
 /// What a JSON body asks of an engine, by the most lenient reading that any engine has.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ModelAndConnectionFields {
+pub struct SteeringFields {
     /// Every model and adapter that the body names.
     pub models: Vec<String>,
     /// The body is an object without `model`, so engines choose their own, whatever else it names.
@@ -93,7 +93,7 @@ pub struct ModelAndConnectionFields {
     connecting: Option<&'static str>,
 }
 
-impl ModelAndConnectionFields {
+impl SteeringFields {
     /// Reads the body of any path. Refuses a body that engines may be able to read and we cannot.
     pub async fn read(
         decoder: &BodyDecoder,
@@ -196,11 +196,7 @@ mod tests {
 
     #[test]
     fn kv_transfer_field_is_detected_when_escaped_nested_or_repeated() {
-        let found = |body: &str| {
-            ModelAndConnectionFields::of(body.as_bytes())
-                .unwrap()
-                .connecting
-        };
+        let found = |body: &str| SteeringFields::of(body.as_bytes()).unwrap().connecting;
 
         for body in [
             r#"{"kv_transfer_params":{"remote_host":"a"}}"#,
@@ -226,9 +222,7 @@ mod tests {
     fn a_keep_alive_that_unloads_is_found_in_every_spelling() {
         let unloads = |field: &str| {
             let body = format!(r#"{{"model":"q",{field}}}"#);
-            ModelAndConnectionFields::of(body.as_bytes())
-                .unwrap()
-                .unloads_model
+            SteeringFields::of(body.as_bytes()).unwrap().unloads_model
         };
         let with = |value| unloads(&format!(r#""keep_alive": {value}"#));
 
@@ -261,26 +255,16 @@ mod tests {
     #[test]
     fn model_names_are_read_from_top_level_model_and_lora_path_fields() {
         let body = br#"{"model":"a","metadata":{"model":"x"},"MODEL":"\u0062","lora_path":"c"}"#;
-        assert_eq!(
-            ModelAndConnectionFields::of(body).unwrap().models,
-            ["a", "b", "c"]
-        );
+        assert_eq!(SteeringFields::of(body).unwrap().models, ["a", "b", "c"]);
         let many = format!("{{{}}}", r#""model":"a","#.repeat(MODELS_MAX + 1));
         for body in [r#"{"lora_path":["c"]}"#, "\0\0\0{", "{\0\"\0", &many] {
-            assert!(
-                ModelAndConnectionFields::of(body.as_bytes()).is_err(),
-                "{body}"
-            );
+            assert!(SteeringFields::of(body.as_bytes()).is_err(), "{body}");
         }
     }
 
     #[test]
     fn a_name_that_engines_ignore_is_no_model() {
-        let lacks_model = |json: &str| {
-            ModelAndConnectionFields::of(json.as_bytes())
-                .unwrap()
-                .lacks_model
-        };
+        let lacks_model = |json: &str| SteeringFields::of(json.as_bytes()).unwrap().lacks_model;
         assert!(!lacks_model(r#"{"model": "a"}"#));
         for json in ["{}", r#"{"MODEL": "a"}"#, r#"{"x": {"lora_path": "a"}}"#] {
             assert!(lacks_model(json), "{json}");

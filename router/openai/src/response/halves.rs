@@ -1,7 +1,7 @@
 //! Merges the responses of the prefill engine and the decode engine in disaggregated prefill.
 //!
 //! The client gets the decode engine's answer, with its ids. [`PrefillResponseFields`] has what only the prefill
-//! engine knows, and [`PrefillDecodeMerger`] writes that into the answer while it passes.
+//! engine knows, and [`Joiner`] writes that into the answer while it passes.
 
 mod cached_tokens;
 mod echo;
@@ -13,11 +13,11 @@ use bytes::Bytes;
 
 use self::cached_tokens::PrefillCachedTokenFields;
 use self::echo::EchoedPromptLogprobs;
-use self::generate::PromptMetaInfos;
+use self::generate::GeneratePrompts;
 use self::raw_json::{RawObject, elements};
 use crate::{ApiPath, Refused, RefusedKind, TransferBodyBuilder, parse_body};
 
-pub use joiner::{PrefillDecodeMerger, TooLongToJoin};
+pub use joiner::{Joiner, TooLongToJoin};
 
 /// The most that is read of a prefill engine's answer.
 pub const PREFILL_BYTES_MAX: usize = 16 << 20;
@@ -27,7 +27,7 @@ pub const PREFILL_BYTES_MAX: usize = 16 << 20;
 pub struct PrefillResponseFields {
     cached_tokens: Option<PrefillCachedTokenFields>,
     echoed: Option<EchoedPromptLogprobs>,
-    generate: Option<PromptMetaInfos>,
+    generate: Option<GeneratePrompts>,
     /// The client has asked for log probabilities, so an answer without this half is wrong.
     has_logprobs: bool,
     refusal: Option<Refused>,
@@ -63,7 +63,7 @@ impl PrefillResponseFields {
         };
 
         if matches!(path, ApiPath::Generate | ApiPath::Vertex) {
-            half.generate = PromptMetaInfos::read(answer);
+            half.generate = GeneratePrompts::read(answer);
             if half.generate.is_some() {
                 return Some(half);
             }

@@ -25,7 +25,7 @@ static FINISH_REASON: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new(b"\"finish_reason\":"));
 
 /// What the events so far say about a stream's end.
-pub(super) struct StreamEndTracker {
+pub(super) struct LastEvents {
     /// The API whose form the events have. `None` before the first event.
     api: Option<ApiPath>,
     events: u64,
@@ -38,7 +38,7 @@ pub(super) struct StreamEndTracker {
     last_bytes: [u8; 4],
 }
 
-impl StreamEndTracker {
+impl LastEvents {
     pub(super) fn new() -> Self {
         Self {
             api: None,

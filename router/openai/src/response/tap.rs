@@ -2,7 +2,7 @@
 
 use super::end::{End, ResponseFault};
 use super::first_events::ChunkProgressSignal;
-use super::last_events::StreamEndTracker;
+use super::last_events::LastEvents;
 use super::sse::{FirstEventBuffer, LineAssembler, has_only_comments};
 use super::usage::{BodyTail, Usage, in_line, media_type};
 use crate::encoding::{Coding, Inflater};
@@ -24,7 +24,7 @@ pub struct ResponseTap {
 enum ResponseFormatParser {
     /// An unknown content type or encoding.
     Off,
-    Sse(LineAssembler, StreamEndTracker),
+    Sse(LineAssembler, LastEvents),
     Json(BodyTail),
 }
 
@@ -50,7 +50,7 @@ impl ResponseTap {
 
         let kind = media_type(header("content-type"));
         let format = if kind.eq_ignore_ascii_case("text/event-stream") {
-            ResponseFormatParser::Sse(LineAssembler::default(), StreamEndTracker::new())
+            ResponseFormatParser::Sse(LineAssembler::default(), LastEvents::new())
         } else if kind.eq_ignore_ascii_case("application/json") {
             ResponseFormatParser::Json(BodyTail::default())
         } else {
@@ -84,22 +84,19 @@ impl ResponseTap {
 
     /// Whether a comment or an event may be added at this point of the body.
     pub fn may_insert(&self) -> bool {
-        let is_open =
-            |events: &StreamEndTracker| events.is_between_events() && events.end().is_none();
+        let is_open = |events: &LastEvents| events.is_between_events() && events.end().is_none();
         !self.has_length && self.plain_events().is_some_and(is_open)
     }
 
     /// Whether an event has ended the stream, regularly or with an error.
     pub fn has_ended(&self) -> bool {
-        self.plain_events()
-            .and_then(StreamEndTracker::end)
-            .is_some()
+        self.plain_events().and_then(LastEvents::end).is_some()
     }
 
     /// Whether a body that ends here is known to be incomplete.
     pub fn lacks_last_event(&self) -> bool {
         self.plain_events()
-            .is_some_and(StreamEndTracker::lacks_last_event)
+            .is_some_and(LastEvents::lacks_last_event)
     }
 
     /// The event that tells a client why its stream ends here, if one may be added. Without `api`, the
@@ -166,7 +163,7 @@ impl ResponseTap {
         }
     }
 
-    fn plain_events(&self) -> Option<&StreamEndTracker> {
+    fn plain_events(&self) -> Option<&LastEvents> {
         match &self.format {
             ResponseFormatParser::Sse(_, events) if self.compressed.is_none() => Some(events),
             _ => None,

@@ -12,7 +12,7 @@ const MIN_PAGES: usize = 8;
 
 /// Free records by size class, and the end of the newest page.
 #[derive(Debug, Default)]
-pub(crate) struct SetRecordAllocator {
+pub(crate) struct Allocator {
     free: Vec<Vec<u32>>,
     /// The next unused word.
     frontier: u32,
@@ -28,7 +28,7 @@ pub(crate) struct SetRecordAllocator {
     present: usize,
 }
 
-impl SetRecordAllocator {
+impl Allocator {
     pub(crate) fn bytes(&self) -> usize {
         let free_lists: usize = self.free.iter().map(|list| list.capacity() * 4).sum();
         self.present * (PAGE_BYTES + 48)
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn remainder_of_a_full_page_becomes_free_records() {
-        let mut space = SetRecordAllocator::default();
+        let mut space = Allocator::default();
         let mut budget = 2 * PAGE_BYTES;
 
         let first = space.take(5000, &mut budget, |_| true);

@@ -2,7 +2,7 @@
 
 use proto_model::{Holder, Medium};
 
-use super::survivors::StillMatchingHolders;
+use super::survivors::Survivors;
 use super::tied::TiedHolders;
 use crate::lanes::SPAN;
 use crate::shared::{IndexRoot, live_holder};
@@ -238,7 +238,7 @@ impl MatchCollector {
 #[derive(Debug, Default)]
 pub struct Scratch {
     pub(crate) collector: MatchCollector,
-    pub(crate) survivors: StillMatchingHolders,
+    pub(crate) survivors: Survivors,
 }
 
 impl Scratch {

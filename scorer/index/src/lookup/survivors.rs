@@ -26,7 +26,7 @@ const NO_LANE: u64 = u64::MAX;
 type Fastest = [u64; lanes::MEDIA];
 
 #[derive(Debug, Default)]
-pub(crate) struct StillMatchingHolders {
+pub(crate) struct Survivors {
     /// Lanes as in a set's record, but each holder appears only in the lane of its fastest medium.
     lanes: Vec<u64>,
     /// Whether any lane is of a medium other than the GPU.
@@ -59,7 +59,7 @@ impl<'a> WalkPosition<'a> {
     }
 }
 
-impl StillMatchingHolders {
+impl Survivors {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.lanes.is_empty()

@@ -17,10 +17,10 @@ const BATCH_MIN: usize = if cfg!(test) { 2 } else { 8 };
 /// A batch has one entry for so many of its sub-table's. Tests need batches in tiny tables.
 const CAPACITY_PER_ENTRY: usize = if cfg!(test) { 4 } else { 128 };
 
-const ENTRIES_PER_LINE: usize = 64 / size_of::<DroppedBlockEntry>();
+const ENTRIES_PER_LINE: usize = 64 / size_of::<StaleEntry>();
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DroppedBlockEntry {
+pub(super) struct StaleEntry {
     tag: u32,
     slot: u32,
 }
@@ -35,7 +35,7 @@ impl Writer {
 
         let batch = &mut self.stale[hash.sub];
         let tag = hash.tag;
-        batch.push(DroppedBlockEntry { tag, slot });
+        batch.push(StaleEntry { tag, slot });
 
         // The processor cannot follow so many lists by itself.
         if let Some(next_line) = batch.spare_capacity_mut().get(ENTRIES_PER_LINE) {
@@ -48,7 +48,7 @@ impl Writer {
         self.remove_stale_of(sub);
 
         let entries = (self.root.table[sub].len() / CAPACITY_PER_ENTRY).min(BATCH_MAX);
-        let bytes = entries * size_of::<DroppedBlockEntry>();
+        let bytes = entries * size_of::<StaleEntry>();
         if entries < BATCH_MIN || bytes > self.sets.budget {
             return false;
         }
@@ -70,7 +70,7 @@ impl Writer {
             return;
         }
         let batch = std::mem::take(&mut self.stale[sub]);
-        self.table_bytes -= batch.capacity() * size_of::<DroppedBlockEntry>();
+        self.table_bytes -= batch.capacity() * size_of::<StaleEntry>();
 
         let table = &self.root.table[sub];
         let mut upcoming = batch.iter();

@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::serving::ServingSettings;
 
 #[derive(Debug)]
-pub(super) enum ModelTokenizerVariants {
+pub(super) enum Vocabularies {
     /// `tokenizer.json`, or else `tiktoken.model`.
     Usual(Arc<ModelTokenizer>),
     Tekken(Arc<ModelTokenizer>),
@@ -20,7 +20,7 @@ pub(super) enum ModelTokenizerVariants {
     },
 }
 
-impl ModelTokenizerVariants {
+impl Vocabularies {
     /// Takes the vocabularies out of `files`, because they are large.
     pub(super) fn load(
         files: &mut ModelFiles,

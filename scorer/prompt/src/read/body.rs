@@ -7,8 +7,7 @@ use serde_json::{Map, Value};
 
 use super::fields::{ObjectFields, Path};
 use super::{
-    Body, BodyError, ChatRequest, SglangConversionRules, UntokenizedPromptBytes, messages,
-    responses, sglang,
+    Body, BodyError, ChatRequest, PlainPrompt, SglangConversionRules, messages, responses, sglang,
 };
 use crate::engine::Engine;
 use crate::limits::RequestLimits;
@@ -101,13 +100,13 @@ impl PartlyParsedChatBody {
     }
 
     /// The first `max_bytes` of the chat as plain bytes.
-    pub fn into_plain(self, max_bytes: usize) -> Result<UntokenizedPromptBytes, BodyError> {
+    pub fn into_plain(self, max_bytes: usize) -> Result<PlainPrompt, BodyError> {
         let model = self.model.clone();
         let salt = self.salt.clone();
         let limits = self.limits;
 
         let (fields, paths) = self.into_fields(Engine::default(), None)?;
-        UntokenizedPromptBytes::of_chat(fields, &paths, model, salt, &limits, max_bytes)
+        PlainPrompt::of_chat(fields, &paths, model, salt, &limits, max_bytes)
     }
 
     /// The `/v1/chat/completions` body that the engine converts this one to, without the model's

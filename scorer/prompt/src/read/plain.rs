@@ -45,13 +45,13 @@ const FIELDS: [(&str, u8); 3] = [("name", b'n'), ("tool_calls", b'c'), ("tool_ca
 /// The bytes by which bodies are compared if no tokenizer or template is known. Contains prompt
 /// text: never log it.
 #[derive(Clone)]
-pub struct UntokenizedPromptBytes {
+pub struct PlainPrompt {
     model: Option<String>,
     salt: Option<CacheSalt>,
     bytes: Vec<u8>,
 }
 
-impl UntokenizedPromptBytes {
+impl PlainPrompt {
     /// The first `max_bytes` of a chat. Also accepts chats that [`super::ChatRequest`] refuses
     /// because they need the engine's processor.
     pub(super) fn of_chat(

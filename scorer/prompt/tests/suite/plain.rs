@@ -3,20 +3,15 @@
 use proptest::prelude::*;
 use proto_model::{BlockKey, TextKeySpace};
 use scorer_prompt::{
-    BodyError, ChatApiKind, CompletionRequest, PartlyParsedChatBody, RequestLimits,
-    UntokenizedPromptBytes,
+    BodyError, ChatApiKind, CompletionRequest, PartlyParsedChatBody, PlainPrompt, RequestLimits,
 };
 use serde_json::{Value, json};
 
-fn read(
-    body: &[u8],
-    limits: &RequestLimits,
-    max: usize,
-) -> Result<UntokenizedPromptBytes, BodyError> {
+fn read(body: &[u8], limits: &RequestLimits, max: usize) -> Result<PlainPrompt, BodyError> {
     PartlyParsedChatBody::read(ChatApiKind::Completions, body, limits)?.into_plain(max)
 }
 
-fn chat(body: &Value) -> Result<UntokenizedPromptBytes, BodyError> {
+fn chat(body: &Value) -> Result<PlainPrompt, BodyError> {
     let body = body.to_string();
     read(body.as_bytes(), &RequestLimits::default(), usize::MAX)
 }
@@ -95,7 +90,7 @@ fn plain_prompt_of_a_completion_is_its_first_prompts_bytes() {
     let of = |body: Value, max| {
         let request =
             CompletionRequest::parse(body.to_string().as_bytes(), &RequestLimits::default());
-        let plain = UntokenizedPromptBytes::of_completion(request.expect("valid"), max);
+        let plain = PlainPrompt::of_completion(request.expect("valid"), max);
         (plain.bytes().to_vec(), plain.model().map(str::to_owned))
     };
     let all = usize::MAX;
@@ -115,7 +110,7 @@ fn plain_prompt_of_a_completion_is_its_first_prompts_bytes() {
         (b"a".to_vec(), None)
     );
 
-    let text = UntokenizedPromptBytes::of_text("Hällo".to_owned(), 2);
+    let text = PlainPrompt::of_text("Hällo".to_owned(), 2);
     assert_eq!(text.bytes(), b"H\xc3", "cut between bytes, not characters");
 }
 

@@ -17,7 +17,7 @@ const ANSWER_BYTES_MAX: usize = 4 << 20;
 const BATCH_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
-pub(crate) struct EngineMetricsRelay(Mutex<RelayedBatches>);
+pub(crate) struct ReadingRelay(Mutex<RelayedBatches>);
 
 #[derive(Debug, Default)]
 struct RelayedBatches {
@@ -41,7 +41,7 @@ impl MetricsSampleBatch {
     }
 }
 
-impl EngineMetricsRelay {
+impl ReadingRelay {
     /// Keeps the caller's samples, and answers with those that others have sent since its last call.
     pub(crate) fn exchange(
         &self,
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn reading_relay_delivers_other_pickers_batches_once_per_group() {
-        let (relay, now) = (EngineMetricsRelay::default(), Instant::now());
+        let (relay, now) = (ReadingRelay::default(), Instant::now());
         for (group, picker) in [(1, 1), (1, 2), (2, 3), (1, 4)] {
             relay.exchange(request(group, picker, 0, 8), now);
         }
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn reading_relay_bounds_its_memory_and_responses() {
-        let (relay, now) = (EngineMetricsRelay::default(), Instant::now());
+        let (relay, now) = (ReadingRelay::default(), Instant::now());
         for picker in 0..40 {
             relay.exchange(request(1, picker, 0, 1 << 20), now);
         }

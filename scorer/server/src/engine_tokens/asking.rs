@@ -21,12 +21,12 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::TokenizeConcurrencyLimits;
+use super::budget::TokenizeBudget;
 use super::publishers::PublisherVersions;
-use super::selection::TokenizeEngineSelector;
+use super::selection::EngineSelection;
 use crate::engines::{
-    EngineTokens, Engines, PromptSizeClass, RenderRequest, Rendering, RenderingId, RequestHash,
-    TokenizeClient, TokenizeError, TokenizeFailure, TokenizeHealth,
+    EngineAnswers, EngineTokens, Engines, PromptSizeClass, RenderRequest, Rendering, RenderingId,
+    RequestHash, TokenizeClient, TokenizeError, TokenizeFailure,
 };
 use crate::error::ScoreError;
 use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
@@ -172,7 +172,7 @@ impl EngineTokenizeJob {
         let model = &target.model;
         let rendering_id = engines.rendering_for(model, rendering);
 
-        let selection = TokenizeEngineSelector {
+        let selection = EngineSelection {
             engines,
             rotation: tokenizer.rotation.fetch_add(1, Ordering::Relaxed),
             target: &target,
@@ -208,7 +208,7 @@ impl EngineTokenizeJob {
     pub(crate) async fn tokenize(
         self: Arc<Self>,
         input: Input,
-        budget: &TokenizeConcurrencyLimits,
+        budget: &TokenizeBudget,
         max_wait: Duration,
     ) -> Option<ResolvedPrompt> {
         let deadline = Instant::now() + max_wait;
@@ -332,7 +332,7 @@ impl EngineTokenizeJob {
     }
 
     /// Holds the lock of all models.
-    fn answers(&self) -> MappedRwLockWriteGuard<'_, TokenizeHealth> {
+    fn answers(&self) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
         let agreement = &self.tokenizer.engines().agreement;
         agreement.answers(&self.target.model, self.rendering_id)
     }

@@ -13,7 +13,7 @@ const IN_FLIGHT: usize = 128;
 const IN_FLIGHT_PER_MODEL: usize = 32;
 
 #[derive(Debug)]
-pub(crate) struct TokenizeConcurrencyLimits {
+pub(crate) struct TokenizeBudget {
     pub(super) prompts: PerModelLimit,
     queries: PerModelLimit,
     /// Apart from `queries`, so that a silent hub takes nothing from working engines.
@@ -27,7 +27,7 @@ pub(super) struct PerModelLimit {
     per_model: usize,
 }
 
-impl TokenizeConcurrencyLimits {
+impl TokenizeBudget {
     /// A quarter of the scorer's `queries_max` stay free for queries that wait for nothing.
     pub(crate) fn new(queries_max: usize) -> Self {
         Self {
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn loading_models_do_not_exhaust_engine_permits() {
-        let budget = TokenizeConcurrencyLimits::new(4);
+        let budget = TokenizeBudget::new(4);
 
         let loading = ["a", "b", "c"].map(|model| budget.admit_loading(model));
 

@@ -24,7 +24,7 @@ use crate::view::IndexReadView;
 /// The most engines among which one prompt's engine is chosen.
 const CHOICES_MAX: usize = 4;
 
-pub(super) struct TokenizeEngineSelector<'a> {
+pub(super) struct EngineSelection<'a> {
     pub(super) engines: &'a Engines,
     /// The position of the round-robin.
     pub(super) rotation: usize,
@@ -35,7 +35,7 @@ pub(super) struct TokenizeEngineSelector<'a> {
     pub(super) includes_publishers: bool,
 }
 
-impl TokenizeEngineSelector<'_> {
+impl EngineSelection<'_> {
     /// The next engines of a round-robin that are not paused. An error says why none may be asked.
     pub(super) fn clients(&self) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
         let served = self.engines.served();

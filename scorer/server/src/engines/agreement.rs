@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{MappedRwLockWriteGuard, RwLock, RwLockWriteGuard};
 use tokio::time::Instant;
 
-use super::answers::TokenizeHealth;
+use super::answers::EngineAnswers;
 use super::comparisons::TokenMismatch;
 use super::renderings::RenderingId;
 use super::template::APIS;
@@ -45,7 +45,7 @@ pub(crate) struct TokenizationAgreement(
 
 #[derive(Debug, Default)]
 struct RenderingAgreement {
-    answers: TokenizeHealth,
+    answers: EngineAnswers,
     /// In the order of [`APIS`].
     hits: [RecentHitComparisons; APIS.len()],
     /// The last sampled request of each API that had other tokens at an engine.
@@ -105,7 +105,7 @@ impl TokenizationAgreement {
     /// Whether matches of this rendering and kind of input are suspect. A probe that differs is no
     /// reason while the engines give the tokens.
     pub(crate) fn is_suspect(&self, model: &str, id: RenderingId, input: &str) -> bool {
-        self.is_suspect_with(model, id, input, TokenizeHealth::are_working)
+        self.is_suspect_with(model, id, input, EngineAnswers::are_working)
     }
 
     /// The same for a prompt that the scorer has tokenised itself.
@@ -118,7 +118,7 @@ impl TokenizationAgreement {
         model: &str,
         id: RenderingId,
         input: &str,
-        has_engine_tokens: fn(&TokenizeHealth) -> bool,
+        has_engine_tokens: fn(&EngineAnswers) -> bool,
     ) -> bool {
         let probe_differs = id.template.differs_for(input);
         let models = self.0.read();
@@ -222,7 +222,7 @@ impl TokenizationAgreement {
         &self,
         model: &str,
         id: RenderingId,
-    ) -> MappedRwLockWriteGuard<'_, TokenizeHealth> {
+    ) -> MappedRwLockWriteGuard<'_, EngineAnswers> {
         RwLockWriteGuard::map(self.0.write(), |models| {
             let renderings = model_entry(models, model, BTreeMap::new);
             &mut renderings.entry(id).or_default().answers

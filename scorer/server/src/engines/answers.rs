@@ -75,7 +75,7 @@ impl TokenizeFailure {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct TokenizeHealth {
+pub(crate) struct EngineAnswers {
     pub(super) has_answered: bool,
     pub(crate) latency: TokenizeLatency,
     /// Ends with the next answer, or with the run of its engine.
@@ -86,7 +86,7 @@ pub(crate) struct TokenizeHealth {
     logged_at: Option<Instant>,
 }
 
-impl TokenizeHealth {
+impl EngineAnswers {
     pub(super) fn are_working(&self) -> bool {
         self.has_answered && self.failure().is_none()
     }

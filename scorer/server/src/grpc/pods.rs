@@ -14,7 +14,7 @@ use super::queued::arrival_of;
 use super::service::GrpcService;
 use crate::candidates::CandidateSet;
 use crate::metrics::Rpc;
-use crate::scoring::{AddressesInSeveralClusters, ScoredEndpoint, UnencodedScoreResponse};
+use crate::scoring::{ScoredEndpoint, SharedAddresses, UnencodedScoreResponse};
 use crate::settings::Weights;
 use crate::view::IndexReadView;
 
@@ -53,7 +53,7 @@ impl IndexerService for GrpcService {
             .iter()
             .map(|scored| &scored.publisher.endpoint);
         let view = IndexReadView::of(scoring.replicas());
-        let shared = AddressesInSeveralClusters::among(&view.directories(), listed);
+        let shared = SharedAddresses::among(&view.directories(), listed);
         let scores = pod_scores(&outcome, &candidates, scoring.weights(), &shared);
         Ok(Response::new(GetPodScoresResponse { scores }))
     }
@@ -67,7 +67,7 @@ fn pod_scores(
     outcome: &UnencodedScoreResponse,
     candidates: &[Candidate],
     weights: &Weights,
-    shared: &AddressesInSeveralClusters,
+    shared: &SharedAddresses,
 ) -> Vec<PodScore> {
     let set = CandidateSet::new(candidates);
     let mut scores: BTreeMap<String, f64> = BTreeMap::new();

@@ -18,7 +18,7 @@ use common_server::guard::{RequestTimeoutLayer, catch_panics};
 use common_server::http2::Http2Settings;
 use common_server::listener::{Connection, ListenerSettings};
 use common_server::port::BoundPort;
-use common_server::telemetry::RequestTracingLayer;
+use common_server::telemetry::TraceContextLayer;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use http::Request;
@@ -173,7 +173,7 @@ impl GrpcPort {
             .grpc_server()
             .layer(ServiceBuilder::new().map_request(note_client))
             .layer(FailureCountLayer(self.failed_calls.clone()))
-            .layer(RequestTracingLayer)
+            .layer(TraceContextLayer)
             .layer(access)
             .layer(ServiceBuilder::new().map_response(headers::map_unary_status))
             .layer(catch_panics(move || failed(on_panic())))

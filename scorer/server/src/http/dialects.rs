@@ -23,7 +23,7 @@ use super::json::{self, HttpFailure, ReceivedBody};
 use super::state::ScorerHttpState;
 use crate::admission::QueryArrival;
 use crate::metrics::Rpc;
-use crate::scoring::{AddressesInSeveralClusters, ScoredEndpoint};
+use crate::scoring::{ScoredEndpoint, SharedAddresses};
 use crate::view::IndexReadView;
 use query::{DEFAULT_GROUP, Dialect, DialectJson, EndpointSelection};
 use replies::InstanceMatches;
@@ -85,7 +85,7 @@ fn reply(
         .iter()
         .map(|scored| &scored.publisher.endpoint);
     let view = IndexReadView::of(http.scorer.scoring().replicas());
-    let shared = AddressesInSeveralClusters::among(&view.directories(), listed);
+    let shared = SharedAddresses::among(&view.directories(), listed);
     let counts = InstanceMatches::of(&scored_endpoints, |endpoint| {
         http.instances.id(endpoint, &shared)
     });
@@ -116,8 +116,7 @@ fn list_workers(http: &ScorerHttpState, parameters: &WorkerParameters) -> Vec<Va
     let view = IndexReadView::of(http.scorer.scoring().replicas());
     let directories = view.directories();
     let all = || directories.iter().flat_map(PublisherDirectory::publishers);
-    let shared =
-        AddressesInSeveralClusters::among(&directories, all().map(|known| &known.name.endpoint));
+    let shared = SharedAddresses::among(&directories, all().map(|known| &known.name.endpoint));
     let model = parameters.model_name.as_deref();
     let is_covered = model.map(|name| http.scorer.engines().covered_by(name, &directories));
     let group = parameters

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use proto_api::{Candidate, Failure, FailureKind, limits};
 use proto_model::Endpoint;
 
-use crate::scoring::AddressesInSeveralClusters;
+use crate::scoring::SharedAddresses;
 use crate::settings::ScorerSettings;
 
 /// Instance ids of endpoints. An endpoint without an entry has its address as id, so that a router
@@ -103,7 +103,7 @@ impl InstanceNames {
     pub(super) fn id<'a>(
         &'a self,
         endpoint: &'a Endpoint,
-        shared: &AddressesInSeveralClusters,
+        shared: &SharedAddresses,
     ) -> Cow<'a, str> {
         self.assigned(endpoint)
             .unwrap_or_else(|| shared.name(endpoint))

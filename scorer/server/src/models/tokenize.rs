@@ -9,8 +9,8 @@ use proto_api::{
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
     Body, BodyError, ChatApiKind, CompletionPrompt, CompletionRequest, Engine, LibraryError, Model,
-    ModelLibrary, PartlyParsedChatBody, PartlyTokenizedPrompt, PromptError, RequestLimits,
-    TokenizeOptions, UntokenizedPromptBytes, with_causes,
+    ModelLibrary, PartlyParsedChatBody, PartlyTokenizedPrompt, PlainPrompt, PromptError,
+    RequestLimits, TokenizeOptions, with_causes,
 };
 
 /// The models' tokenizers and templates, and the limits on their input.
@@ -243,7 +243,7 @@ impl PromptTokenizers {
         input: Input,
         document: &Document,
         max_bytes: usize,
-    ) -> Result<(UntokenizedPromptBytes, PromptExtent), PromptsError> {
+    ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
         let kind = input.kind();
         let parsed = self.parse(input, document)?;
 
@@ -254,16 +254,13 @@ impl PromptTokenizers {
         }
 
         let plain = match parsed {
-            ParsedInput::Text(text) => UntokenizedPromptBytes::of_text(text, max_bytes),
+            ParsedInput::Text(text) => PlainPrompt::of_text(text, max_bytes),
             ParsedInput::Chat(field, body) => body
                 .into_plain(max_bytes)
                 .map_err(|error| PromptsError::Body { field, error })?,
             ParsedInput::Completion(request) => {
                 let extent = extent_of(&request);
-                return Ok((
-                    UntokenizedPromptBytes::of_completion(*request, max_bytes),
-                    extent,
-                ));
+                return Ok((PlainPrompt::of_completion(*request, max_bytes), extent));
             }
             ParsedInput::Tokens(_) | ParsedInput::Keys(_) => {
                 return Err(PromptsError::NoText(kind));

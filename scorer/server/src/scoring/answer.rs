@@ -7,7 +7,7 @@ mod shared_names;
 pub use scored_endpoint::ScoredEndpoint;
 
 pub(crate) use scored_endpoint::BlockFormat;
-pub(crate) use shared_names::AddressesInSeveralClusters;
+pub(crate) use shared_names::SharedAddresses;
 
 use std::cmp::Ordering;
 use std::sync::Arc;

@@ -27,8 +27,8 @@ use scorer_prompt::{
     UnlistedModelPolicy,
 };
 use scorer_server::{
-    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptScorer,
-    PromptTokenizers, Replica, Rpc, Scorer, ScorerMetrics, ScorerSettings, Weights,
+    EngineSettings, FollowSettings, ModelCatalog, ModelSettings, ModelsSettings, PromptTokenizers,
+    Replica, Rpc, Scorer, ScorerMetrics, ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -166,7 +166,7 @@ impl World {
         let library = Arc::new(ModelLibrary::new(config.with_sources(library)));
         let catalog = Arc::new(ModelCatalog::new(config));
         let prompts = PromptTokenizers::new(library, RequestLimits::default());
-        let scoring = PromptScorer::new(replica, catalog, prompts, Weights::default());
+        let scoring = Scoring::new(replica, catalog, prompts, Weights::default());
         let scoring = scoring.with_shared_tiers(&limits.shared_tiers);
         Self {
             store,

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use common_engine::Action;
-use router_admin::EngineActionRequest;
+use router_admin::Administration;
 use serde_json::Value;
 
 #[derive(Debug, Subcommand)]
@@ -57,11 +57,11 @@ pub(crate) struct EngineSelectionArgs {
     #[arg(long, value_name = "ENDPOINT")]
     engine: Option<String>,
     /// How long to wait for each engine, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = EngineActionRequest::default_timeout_s())]
+    #[arg(long, value_name = "SECONDS", default_value_t = Administration::default_timeout_s())]
     timeout: u32,
 }
 
-impl From<EngineAction> for EngineActionRequest {
+impl From<EngineAction> for Administration {
     fn from(command: EngineAction) -> Self {
         let (action, target) = match command {
             EngineAction::LoadAdapter { name, path, target } => {

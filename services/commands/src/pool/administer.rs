@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use proto_api::v1::EndpointInfo;
-use router_admin::EngineActionRequest;
+use router_admin::Administration;
 use router_monitor::{AdminCallResults, EngineAdminCallResult};
 use serde_json::Value;
 
@@ -43,7 +43,7 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
     };
 
     let url = format!("{}/v1/pool/administer", ask.http_url());
-    let request = EngineActionRequest::from(action);
+    let request = Administration::from(action);
     let timeout = Duration::from_secs(request.timeout_s.into()) + MARGIN;
     let body = serde_json::to_string(&request)?;
 

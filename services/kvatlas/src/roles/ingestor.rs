@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use axum::Router;
 use common_server::admin::ReadinessConditionHandle;
 use common_server::metrics::{Metrics, Registry};
-use indexer_ingest::{AbsentPublisherTracker, IngestSettings, Ingestor, IngestorHandle};
+use indexer_ingest::{ExpiryTracker, IngestSettings, Ingestor, IngestorMonitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
 use scorer_server::Replica;
@@ -129,7 +129,7 @@ impl IngestorRole {
         }
     }
 
-    pub(super) fn monitor(&self) -> IngestorHandle {
+    pub(super) fn monitor(&self) -> IngestorMonitor {
         self.ingestor.monitor()
     }
 
@@ -144,7 +144,7 @@ impl IngestorRole {
             .replica
             .clone()
             .map(|replica| Box::new(move || stored_publishers(&replica)) as _);
-        let expiry = AbsentPublisherTracker::new(config.ingest.forget_after, list_stored);
+        let expiry = ExpiryTracker::new(config.ingest.forget_after, list_stored);
         let is_remote = !self.store.is_embedded();
         let upkeep = upkeep(self.monitor(), Arc::clone(&self.writer), is_remote, expiry);
         process.spawn_until_stop("ingestor's upkeep", upkeep);
@@ -189,7 +189,7 @@ impl IngestorRole {
     }
 }
 
-async fn follow_models(monitor: IngestorHandle, mut reloads: ReloadedConfigReceiver) {
+async fn follow_models(monitor: IngestorMonitor, mut reloads: ReloadedConfigReceiver) {
     loop {
         let config = reloads.next().await;
         match services_config::ingest_settings(&config) {
@@ -213,10 +213,10 @@ fn stored_publishers(replica: &Replica) -> Vec<Publisher> {
 /// Probes a quiet store and expires absent publishers. Both may wait for the store, so they run
 /// outside the readiness loop. Never returns.
 async fn upkeep(
-    monitor: IngestorHandle,
+    monitor: IngestorMonitor,
     writer: Arc<MonitoredWriter>,
     is_remote: bool,
-    mut expiry: AbsentPublisherTracker,
+    mut expiry: ExpiryTracker,
 ) {
     let mut tick = tokio::time::interval(UPKEEP_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 
 use axum::Router;
 use common_live::{LiveViewMember, ScorerAddresses};
-use indexer_ingest::IngestorHandle;
+use indexer_ingest::IngestorMonitor;
 use indexer_store::Backend;
 use proto_model::Medium;
 use scorer_server::{Scorer, SharedTierSettings};
@@ -22,7 +22,7 @@ use super::picker::{Picker, host_name};
 #[derive(Default)]
 pub(super) struct OverviewRoleHandles<'a> {
     pub(super) scorer: Option<Arc<Scorer>>,
-    pub(super) ingestor: Option<IngestorHandle>,
+    pub(super) ingestor: Option<IngestorMonitor>,
     pub(super) picker: Option<&'a Picker>,
     pub(super) store_nodes: Arc<StoreNodeStatuses>,
     pub(super) comparison: Option<Arc<RoundRobinComparison>>,

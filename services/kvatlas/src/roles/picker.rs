@@ -12,7 +12,7 @@ use axum::Router;
 use common_live::LiveViewMember;
 use common_server::admin::ReadinessConditionHandle;
 use common_server::drain::IntoRoleResult;
-use indexer_ingest::IngestorHandle;
+use indexer_ingest::IngestorMonitor;
 use proto_api::v1::picker_server;
 use router_admin::{DrainFollower, PoolAdmin};
 use router_decision::{Decider, DepartedEndpointRemover, PickerSettings, Scorers};
@@ -268,7 +268,7 @@ async fn follow_settings(
 async fn remove_departed(
     remover: DepartedEndpointRemover,
     mut departures: mpsc::Receiver<Departure>,
-    ingestor: Option<IngestorHandle>,
+    ingestor: Option<IngestorMonitor>,
 ) {
     while let Some(departure) = departures.recv().await {
         let connected = match &ingestor {
@@ -279,7 +279,7 @@ async fn remove_departed(
     }
 }
 
-async fn connected_addresses(ingestor: &IngestorHandle) -> BTreeSet<String> {
+async fn connected_addresses(ingestor: &IngestorMonitor) -> BTreeSet<String> {
     ingestor
         .publishers()
         .await

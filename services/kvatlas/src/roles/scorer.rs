@@ -21,15 +21,15 @@ use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
-    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptScorer, PromptTokenizers,
-    Replica, Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, ScoringRuntime,
+    ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptTokenizers, Replica,
+    Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
 use services_overview::{EngineListReceiver, RelayAccessRules, add_relay_service};
 
 use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
-use self::other_scorers::EngineDescriptionCatchUp;
+use self::other_scorers::CatchUp;
 use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
@@ -65,7 +65,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorer = role.scorer();
 
     if let Some(addresses) = overview.scorer_addresses() {
-        let other_scorers = EngineDescriptionCatchUp {
+        let other_scorers = CatchUp {
             scorer: role.scorer(),
             engines: Arc::clone(&role.remote_engines),
             addresses,
@@ -365,7 +365,7 @@ fn spawn_replicas(
     }
 }
 
-fn scoring(config: &Config, replicas: &Replicas) -> Result<PromptScorer> {
+fn scoring(config: &Config, replicas: &Replicas) -> Result<Scoring> {
     let section = &config.scorer;
     let models = services_config::models_settings(config)?;
     let library =
@@ -382,7 +382,7 @@ fn scoring(config: &Config, replicas: &Replicas) -> Result<PromptScorer> {
         .or_else(|| config.gateway.engine_key.clone())
         .or_else(|| config.epp.scrape.key_file.clone());
 
-    let scoring = PromptScorer::new(replicas.clone(), catalog, prompts, section.medium_weights)
+    let scoring = Scoring::new(replicas.clone(), catalog, prompts, section.medium_weights)
         .with_key_cache(section.key_cache.as_usize())
         .with_shared_tiers(&section.shared_tiers)
         .with_engines(engines);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::Result;
 use common_server::admin::ReadinessConditionHandle;
 use common_server::port::BoundPort;
-use indexer_ingest::{IngestorHandle, wait_for_replays};
+use indexer_ingest::{IngestorMonitor, wait_for_replays};
 use indexer_store::{Backend, LoadProgress};
 use proto_model::Revision;
 use router_admin::PoolAdmin;
@@ -279,7 +279,7 @@ fn is_index_in_memory(config: &Config) -> bool {
 fn connect_pool_to_ingestor(
     config: &Config,
     pool: &mut Pool,
-    ingestor: &IngestorHandle,
+    ingestor: &IngestorMonitor,
     http_port: u16,
     process: &mut Process,
 ) {
@@ -307,7 +307,7 @@ fn connect_pool_to_ingestor(
 /// backlog of the front end's port.
 async fn refill_index(
     config: &Config,
-    ingestor: &IngestorHandle,
+    ingestor: &IngestorMonitor,
     pooled_engines: usize,
     store: &OpenStore,
     replica: &Replica,

@@ -15,7 +15,7 @@ use common_server::access::AllowedClients;
 use common_server::admin::ReadinessConditionHandle;
 use common_server::listener::{Listener, ListenerSettings};
 use common_server::port::BoundPort;
-use common_server::telemetry::RequestTracingLayer;
+use common_server::telemetry::TraceContextLayer;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
 use services_config::{Config, Role};
@@ -156,7 +156,7 @@ async fn serve(
         .layer(access)
         .add_routes(
             node.services()
-                .add_service(RequestTracingLayer.named_layer(node.guarded(service))),
+                .add_service(TraceContextLayer.named_layer(node.guarded(service))),
         )
         .serve_with_incoming_shutdown(listener.grpc(CLOSE_AFTER), stop.cancelled_owned())
         .await?;

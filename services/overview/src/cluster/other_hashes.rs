@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use indexer_ingest::{FindingKind, IngestReport, IngestorHandle};
+use indexer_ingest::{FindingKind, IngestReport, IngestorMonitor};
 use scorer_server::Scorer;
 use tokio::time::sleep;
 
@@ -11,7 +11,7 @@ use super::rate_limiter::STATUS_INTERVAL;
 use super::status::INGEST_FINDINGS;
 
 /// Never returns.
-pub(crate) async fn follow_other_hashes(scorer: &Scorer, own_ingestor: Option<&IngestorHandle>) {
+pub(crate) async fn follow_other_hashes(scorer: &Scorer, own_ingestor: Option<&IngestorMonitor>) {
     loop {
         let mut publishers = reported_by_others(scorer);
         for finding in own_ingestor.iter().flat_map(|own| own.findings().list()) {

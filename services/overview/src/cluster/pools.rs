@@ -11,7 +11,7 @@ use super::processes::{ProcessState, Processes};
 use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};
 use super::status::{EndpointLoad, PickerPool};
 use crate::names::FIXED_POOL;
-use crate::onsets::ProblemStartTimes;
+use crate::onsets::Onsets;
 
 /// Pickers notice a change at different moments, and publish it up to a second later. A disagreement that
 /// is shorter than this is not reported. The pause between the lists of a large pool is added.
@@ -259,7 +259,7 @@ fn precedence(state: &str) -> u8 {
 /// Since when pickers have disagreed about each endpoint.
 #[derive(Default)]
 pub(crate) struct PickerDisagreements {
-    onsets: ProblemStartTimes<EndpointKey>,
+    onsets: Onsets<EndpointKey>,
 }
 
 /// Cluster, pool and name.

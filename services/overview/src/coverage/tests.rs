@@ -267,7 +267,7 @@ fn coverage_takes_the_cause_from_the_ingestor_that_reaches_the_engine() {
 
 #[tokio::test(start_paused = true)]
 async fn coverage_grace_period_restarts_whenever_an_engine_goes_missing() {
-    let onsets = ProblemStartTimes::default();
+    let onsets = Onsets::default();
     let look = |index: &[EndpointInfo]| {
         let mut coverage = EngineCoverage::of(index, &without_events(), None);
         coverage.note(&onsets);

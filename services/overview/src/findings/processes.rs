@@ -8,7 +8,7 @@ use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
 use indexer_store_raft::reports_absent_members;
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
-use crate::onsets::ProblemStartTimes;
+use crate::onsets::Onsets;
 
 /// A scorer gets this long to start or to restart.
 const SCORER_GRACE: Duration = Duration::from_secs(20);
@@ -177,7 +177,7 @@ pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<D
 pub(crate) fn unreached_scorers(
     names: &[(String, Vec<SocketAddr>)],
     links: &[(String, ScorerLinkState)],
-    onsets: &ProblemStartTimes<String>,
+    onsets: &Onsets<String>,
 ) -> Vec<Diagnosis> {
     let mut unreached: Vec<_> = names
         .iter()
@@ -301,7 +301,7 @@ mod tests {
         ];
         let names = names.map(|(name, addresses)| (name.to_owned(), addresses));
 
-        let onsets = ProblemStartTimes::default();
+        let onsets = Onsets::default();
         assert_eq!(unreached_scorers(&names, &links, &onsets), []);
 
         tokio::time::advance(SCORER_GRACE).await;

@@ -11,7 +11,7 @@ use common_server::diagnosis::{Diagnosis, Level, Part};
 use indexer_ingest::IngestReport;
 use scorer_server::Replicas;
 
-use crate::onsets::ProblemStartTimes;
+use crate::onsets::Onsets;
 
 /// Ingestors find a new scorer by DNS, which keeps an answer for 30 s.
 const REPORT_GRACE: Duration = Duration::from_secs(40);
@@ -77,7 +77,7 @@ impl NamedStore {
 pub(crate) fn unreported_stores(
     mut stores: Vec<NamedStore>,
     reports: &[Arc<IngestReport>],
-    onsets: &ProblemStartTimes<NamedStore>,
+    onsets: &Onsets<NamedStore>,
 ) -> Vec<Diagnosis> {
     let reporting: BTreeSet<_> = reports
         .iter()
@@ -115,7 +115,7 @@ mod tests {
                 ..IngestReport::default()
             })
         });
-        let onsets = ProblemStartTimes::default();
+        let onsets = Onsets::default();
 
         assert_eq!(unreported_stores(stores.to_vec(), &reports, &onsets), []);
         tokio::time::advance(REPORT_GRACE).await;

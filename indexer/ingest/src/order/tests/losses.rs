@@ -18,13 +18,13 @@ fn verified(replayable: bool, found: Option<Cursor>) -> Sequencer {
 
 fn answer(sequencer: &mut Sequencer, found: Option<Cursor>) {
     assert!(sequencer.has_work());
-    assert_eq!(take(sequencer), Some(PlannedStoreCommand::AskCursor));
-    sequencer.done(PlannedStoreCommand::AskCursor, &at(found));
+    assert_eq!(take(sequencer), Some(Work::AskCursor));
+    sequencer.done(Work::AskCursor, &at(found));
 }
 
-fn suspect_at(next: u64) -> PlannedStoreCommand {
+fn suspect_at(next: u64) -> Work {
     let incarnation = Some(Incarnation(1));
-    PlannedStoreCommand::Gap { incarnation, next }
+    Work::Gap { incarnation, next }
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn failed_replay_resumes_then_gives_up_the_gap() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        PlannedStoreCommand::Gap {
+        Work::Gap {
             incarnation: Some(Incarnation(1)),
             next: 9
         }
@@ -68,7 +68,7 @@ fn empty_replay_below_the_cursor_resets_the_publisher() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        PlannedStoreCommand::Reset {
+        Work::Reset {
             incarnation: Incarnation(3)
         }
     );
@@ -101,7 +101,7 @@ fn replay_overlap_with_older_timestamp_resets_the_publisher() {
 
     assert_eq!(
         work,
-        PlannedStoreCommand::Reset {
+        Work::Reset {
             incarnation: Incarnation(1)
         }
     );
@@ -114,17 +114,13 @@ fn clock_set_back_resets_incarnation_after_cursor_is_read() {
 
     sequencer.live(entry(0, 50), true, true);
     let work = take(&mut sequencer).unwrap();
-    assert_eq!(
-        work,
-        PlannedStoreCommand::AskCursor,
-        "the state has not been heard yet"
-    );
+    assert_eq!(work, Work::AskCursor, "the state has not been heard yet");
 
     sequencer.done(work, &at(cursor(7, 3, 102)));
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        PlannedStoreCommand::Reset {
+        Work::Reset {
             incarnation: Incarnation(7)
         }
     );
@@ -171,7 +167,7 @@ fn replay_skips_messages_appended_by_another_ingestor() {
     let mut sequencer = Sequencer::new(rules(true));
     let ask = |sequencer: &mut Sequencer, next| {
         let work = take(sequencer).unwrap();
-        assert_eq!(work, PlannedStoreCommand::AskCursor);
+        assert_eq!(work, Work::AskCursor);
         sequencer.done(work, &at(cursor(1, next, 10 + next)));
         assert_eq!(sequencer.take_replay(), None);
         sequencer.take_pause()
@@ -258,7 +254,7 @@ fn live_messages_go_on_while_the_replay_socket_does_not_answer() {
     let incarnation = Some(Incarnation(3));
     assert_eq!(
         work,
-        PlannedStoreCommand::Gap {
+        Work::Gap {
             incarnation,
             next: 6
         }

@@ -54,7 +54,7 @@ pub(super) fn gap(cursor: Option<Cursor>, expected: u64, found: u64) -> Outcome 
     }
 }
 
-pub(super) fn take(sequencer: &mut Sequencer) -> Option<PlannedStoreCommand> {
+pub(super) fn take(sequencer: &mut Sequencer) -> Option<Work> {
     sequencer.take(100, 1 << 20)
 }
 
@@ -70,21 +70,16 @@ pub(super) fn replay(sequencer: &mut Sequencer, cursor: Option<Cursor>) -> Repla
         // A new replay may begin while the publisher is still to be marked suspect.
         let work = take(sequencer).expect("work, or a replay");
         assert!(
-            matches!(
-                work,
-                PlannedStoreCommand::AskCursor | PlannedStoreCommand::Gap { .. }
-            ),
+            matches!(work, Work::AskCursor | Work::Gap { .. }),
             "{work:?}"
         );
         sequencer.done(work, &at(cursor));
     }
 }
 
-fn sequences(work: &PlannedStoreCommand) -> Vec<u64> {
+fn sequences(work: &Work) -> Vec<u64> {
     match work {
-        PlannedStoreCommand::Messages(entries) => {
-            entries.iter().map(|entry| entry.message.sequence).collect()
-        }
+        Work::Messages(entries) => entries.iter().map(|entry| entry.message.sequence).collect(),
         other => panic!("expected events, got {other:?}"),
     }
 }
@@ -135,7 +130,7 @@ fn gap_without_replay_is_declared_and_append_is_retried() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        PlannedStoreCommand::Gap {
+        Work::Gap {
             incarnation: None,
             next: 7
         }
@@ -162,7 +157,7 @@ fn engine_change_resets_incarnation_despite_consecutive_sequence() {
 
     let work = take(&mut sequencer).unwrap();
     let incarnation = Incarnation(1);
-    assert_eq!(work, PlannedStoreCommand::Reset { incarnation });
+    assert_eq!(work, Work::Reset { incarnation });
 
     sequencer.done(work, &at(None));
     append(&mut sequencer, &[1], &at(cursor(2, 2, 20)));
@@ -171,7 +166,7 @@ fn engine_change_resets_incarnation_despite_consecutive_sequence() {
 
 #[test]
 fn waiting_restart_is_appended_only_if_the_stored_messages_are_unchanged() {
-    let restart = PlannedStoreCommand::Restart {
+    let restart = Work::Restart {
         incarnation: Incarnation(1),
     };
     // The second publisher has expired and returned, with the same position but another message.
@@ -187,7 +182,7 @@ fn waiting_restart_is_appended_only_if_the_stored_messages_are_unchanged() {
         sequencer.replaced();
         sequencer.apply_cross_check(LeaseCrossCheckVerdict::NobodyHears);
         let recheck = take(&mut sequencer).unwrap();
-        assert_eq!(recheck, PlannedStoreCommand::AskCursor);
+        assert_eq!(recheck, Work::AskCursor);
         sequencer.done(recheck, &at(stored));
 
         let next = take(&mut sequencer);
@@ -207,7 +202,7 @@ fn waiting_restart_outlasts_a_repeated_append_of_the_ingestors_own() {
     sequencer.done(repeated, &at(cursor(1, 2, 11)));
 
     let incarnation = Incarnation(1);
-    let reset = PlannedStoreCommand::Reset { incarnation };
+    let reset = Work::Reset { incarnation };
     assert_eq!(take(&mut sequencer), Some(reset));
 }
 
@@ -220,7 +215,7 @@ fn waiting_restart_outlasts_the_first_reading_of_the_cursor() {
     sequencer.done(reading, &at(cursor(1, 1, 10)));
 
     let incarnation = Incarnation(1);
-    let reset = PlannedStoreCommand::Reset { incarnation };
+    let reset = Work::Reset { incarnation };
     assert_eq!(take(&mut sequencer), Some(reset));
 }
 
@@ -266,7 +261,7 @@ fn messages_older_than_replay_buffer_are_declared_lost() {
     let work = take(&mut sequencer).unwrap();
     assert_eq!(
         work,
-        PlannedStoreCommand::Gap {
+        Work::Gap {
             incarnation: None,
             next: 30
         }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::engine::Engine;
 use crate::simulation::network::{AcceptedEngineConnection, Network};
 use crate::simulation::replica::Content;
@@ -67,7 +67,7 @@ impl EngineServer {
         Self {
             number,
             publisher: publisher(number),
-            engine: Engine::new(EngineVariant::Vllm, kept),
+            engine: Engine::new(EngineDesign::Vllm, kept),
             contents: vec![(Instant::now(), Content::new())],
             held: Vec::new(),
             stored: 0,

@@ -5,7 +5,7 @@ use proto_model::engine::{BlockHashExtras, EngineHasher, HashAlgorithm, HashRule
 use proto_model::linking::HashScheme;
 use proto_model::{EngineHash, ExtraKeyRef};
 
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::request::{BLOCK_TOKENS, Request};
 
 pub(super) enum BlockHasher {
@@ -14,8 +14,8 @@ pub(super) enum BlockHasher {
 }
 
 impl BlockHasher {
-    pub(super) fn new(design: EngineVariant) -> Self {
-        if design == EngineVariant::Sglang {
+    pub(super) fn new(design: EngineDesign) -> Self {
+        if design == EngineDesign::Sglang {
             return Self::Sglang;
         }
         let seed = (!design.is_linkable()).then(|| "2718281828".to_owned());

@@ -11,7 +11,7 @@ use proto_model::{
 use rmpv::Value;
 
 use super::Step;
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::request::{BLOCK_TOKENS, Request};
 use crate::translate::pending::PendingMessage;
 
@@ -40,7 +40,7 @@ pub(super) struct StoredRun {
 
 type Fields = Vec<(&'static str, Value)>;
 
-pub(super) fn payload(design: EngineVariant, step: &Step) -> Vec<u8> {
+pub(super) fn payload(design: EngineDesign, step: &Step) -> Vec<u8> {
     let events = step.events.iter().map(|event| {
         let fields = match event {
             Event::Stored(run) if run.medium == Medium::Gpu => stored(design, run),
@@ -110,7 +110,7 @@ fn translated_run(run: &StoredRun) -> Change {
     }
 }
 
-fn stored(design: EngineVariant, run: &StoredRun) -> Fields {
+fn stored(design: EngineDesign, run: &StoredRun) -> Fields {
     let Range { start, end } = run.blocks;
     let tokens = &run.request.tokens[start * BLOCK_TOKENS..end * BLOCK_TOKENS];
 
@@ -134,7 +134,7 @@ fn stored(design: EngineVariant, run: &StoredRun) -> Fields {
     let salt = run.request.extras.salt.as_ref().map(CacheSalt::expose);
     let adapter = run.request.extras.lora_name();
     fields.extend(adapter.map(|name| ("lora_name", name.into())));
-    if design == EngineVariant::Sglang {
+    if design == EngineDesign::Sglang {
         fields.extend(salt.map(|salt| ("cache_salt", salt.into())));
     } else if run.group == 0 && (salt.is_some() || adapter.is_some()) {
         let keys_of = |block| {
@@ -149,7 +149,7 @@ fn stored(design: EngineVariant, run: &StoredRun) -> Fields {
 }
 
 /// vLLM's CPU tier names blocks by their hashes only.
-fn offloaded(design: EngineVariant, run: &StoredRun) -> Fields {
+fn offloaded(design: EngineDesign, run: &StoredRun) -> Fields {
     let mut fields = head(design, "BlockStored", run.medium, run.group, &run.hashes);
     fields.push(("token_ids", Value::Array(Vec::new())));
     fields.push(("block_size", 0.into()));
@@ -157,7 +157,7 @@ fn offloaded(design: EngineVariant, run: &StoredRun) -> Fields {
 }
 
 fn head(
-    design: EngineVariant,
+    design: EngineDesign,
     tag: &str,
     medium: Medium,
     group: u16,
@@ -177,8 +177,8 @@ fn head(
     fields
 }
 
-fn number(design: EngineVariant, hash: EngineHash) -> Value {
-    if design == EngineVariant::Sglang {
+fn number(design: EngineDesign, hash: EngineHash) -> Value {
+    if design == EngineDesign::Sglang {
         (hash.0 as i64).into()
     } else {
         hash.0.into()

@@ -17,7 +17,7 @@ use std::fmt;
 
 use proto_model::{BlockKey, Delta, Medium};
 
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::engine::Engine;
 use crate::simulation::replica::ReplicatedPublisher;
 use crate::simulation::request::Request;
@@ -163,7 +163,7 @@ impl Checks {
         if engine.turnovers() >= self.lost_at + CONVERGED_AFTER {
             self.tally.predictions += 1;
             self.tally.exact += usize::from(predicted == hit);
-            if predicted < hit && engine.design == EngineVariant::CpuTier {
+            if predicted < hit && engine.design == EngineDesign::CpuTier {
                 let on_gpu = request.hit(None, |_, key| engine.holds(Medium::Gpu, key));
                 self.tally.short_off_gpu += usize::from(predicted >= on_gpu);
             }

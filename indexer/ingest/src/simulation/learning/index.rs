@@ -8,7 +8,7 @@ use proto_model::{Command, Configuration, Delta, Outcome, Question, Rules};
 
 use super::scenario::Scenario;
 use super::sweeper::Sweeper;
-use crate::simulation::replica::DeltaBuiltIndexModel;
+use crate::simulation::replica::Replica;
 use crate::simulation::scorer::Scorer;
 use crate::simulation::store::{Store, first_configuration};
 
@@ -71,7 +71,7 @@ impl Index {
     pub(super) fn restart(&mut self) {
         self.store.restart();
         assert_eq!(
-            DeltaBuiltIndexModel::from_snapshot(&self.store.state()),
+            Replica::from_snapshot(&self.store.state()),
             self.scorer.replica,
             "a snapshot differs from the deltas"
         );

@@ -11,14 +11,14 @@ use crate::decode::DecodeLimits;
 use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
 use crate::settings::{MediumLifetimes, ModelSettings};
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::engine::Engine;
 use crate::simulation::feed::{AppendDelivery, EngineEventFeed};
 use crate::translate::models::Models;
 use crate::translate::pending::PendingMessage;
 use crate::translate::{
-    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, PayloadReader,
-    SharedTranslatorResources, Translator,
+    HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, PayloadReader, TranslateContext,
+    Translator,
 };
 
 pub(super) struct Ingestor {
@@ -29,7 +29,7 @@ pub(super) struct Ingestor {
 struct TranslationPipeline {
     reader: PayloadReader,
     translator: Translator,
-    context: SharedTranslatorResources,
+    context: TranslateContext,
 }
 
 impl Ingestor {
@@ -66,7 +66,7 @@ impl Ingestor {
 impl TranslationPipeline {
     fn new(publisher: &Publisher, setup: EngineSetup) -> Self {
         let mut model = ModelSettings::new("m");
-        model.reports_reuse = setup.design == EngineVariant::ReportsReuse;
+        model.reports_reuse = setup.design == EngineDesign::ReportsReuse;
         let model = Models::new(&[model]).resolve("m");
 
         let metrics = IngestMetrics::register(&mut Registry::default());
@@ -78,7 +78,7 @@ impl TranslationPipeline {
                 keep_originals: Default::default(),
             }),
             translator: Translator::new(Arc::new(publisher.clone()), model),
-            context: SharedTranslatorResources::new(
+            context: TranslateContext::new(
                 findings,
                 metrics,
                 HashSettingsProbe::default(),

@@ -9,7 +9,7 @@ use proto_model::linking::{HashScheme, PromptKeysAndHashes};
 use proto_model::{Ancestry, Question};
 
 use crate::simulation::Random;
-use crate::simulation::replica::DeltaBuiltIndexModel;
+use crate::simulation::replica::Replica;
 use crate::simulation::request::Request;
 
 const RECENT_PROMPTS: usize = 8;
@@ -41,7 +41,7 @@ impl Linker {
         }
     }
 
-    pub(super) fn see_prompt(&mut self, request: &Rc<Request>, replica: &DeltaBuiltIndexModel) {
+    pub(super) fn see_prompt(&mut self, request: &Rc<Request>, replica: &Replica) {
         let prompt = SeenPrompt {
             request: Rc::clone(request),
             chains: OnceCell::new(),

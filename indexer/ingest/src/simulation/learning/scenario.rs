@@ -4,7 +4,7 @@ use proto_model::Rules;
 
 use super::workload::WorkloadKind;
 use crate::simulation::Random;
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 
 #[derive(Debug, Clone)]
 pub(super) struct Scenario {
@@ -23,7 +23,7 @@ pub(super) struct Scenario {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EngineSetup {
-    pub(super) design: EngineVariant,
+    pub(super) design: EngineDesign,
     pub(super) traffic: WorkloadKind,
     /// Whether the engine has replaced its cache before anybody listens.
     pub(super) is_warm: bool,
@@ -88,10 +88,10 @@ impl Scenario {
         let random = &mut Random(!seed);
 
         // Consecutive seeds cover all designs.
-        let design = EngineVariant::ALL[seed as usize % EngineVariant::ALL.len()];
+        let design = EngineDesign::ALL[seed as usize % EngineDesign::ALL.len()];
         let mut engines = vec![EngineSetup::draw(design, random)];
         if random.chance(15) {
-            engines.push(EngineSetup::draw(random.pick(&EngineVariant::ALL), random));
+            engines.push(EngineSetup::draw(random.pick(&EngineDesign::ALL), random));
         }
 
         let mut incidents = Vec::new();
@@ -119,7 +119,7 @@ impl Scenario {
 }
 
 impl EngineSetup {
-    fn draw(design: EngineVariant, random: &mut Random) -> Self {
+    fn draw(design: EngineDesign, random: &mut Random) -> Self {
         Self {
             design,
             traffic: random.pick(&[

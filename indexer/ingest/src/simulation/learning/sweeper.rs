@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use proto_model::{CacheFillTracker, Delta, FillSample, Medium, Publisher, PublisherStatus, Sweep};
 
 use crate::simulation::engine::Engine;
-use crate::simulation::replica::DeltaBuiltIndexModel;
+use crate::simulation::replica::Replica;
 
 #[derive(Default)]
 pub(super) struct Sweeper(BTreeMap<Publisher, (CacheFillTracker, PublisherStatus)>);
 
 impl Sweeper {
     /// `replica` has the deltas, which are those of one command.
-    pub(super) fn follow(&mut self, deltas: &[Delta], replica: &DeltaBuiltIndexModel) {
+    pub(super) fn follow(&mut self, deltas: &[Delta], replica: &Replica) {
         let mut evicted = [0; Medium::ALL.len()];
         let mut changed = None;
         for delta in deltas {

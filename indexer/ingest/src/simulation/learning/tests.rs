@@ -9,7 +9,7 @@ use super::checks::{Checks, PredictionCounts, Violation};
 use super::run;
 use super::scenario::{EngineSetup, Incident, Scenario};
 use super::workload::WorkloadKind;
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 
 /// The default seeds give the same result in every run, so their limit has no slack. Many shortfalls
 /// are hybrid caches that list slightly too much, because a small loss begins no sweep there.
@@ -20,7 +20,7 @@ const SEEDS_PER_SHORTFALL: usize = 55;
 
 #[derive(Default)]
 struct Totals {
-    by_design: BTreeMap<EngineVariant, PredictionCounts>,
+    by_design: BTreeMap<EngineDesign, PredictionCounts>,
     linkable: PredictionCounts,
     failures: Vec<String>,
     /// How many of the failures are only shortfalls.
@@ -60,7 +60,7 @@ fn run_seeds(seeds: Range<u64>) -> Totals {
 
 #[test]
 fn learning_converges_for_each_engine_design() {
-    let totals = run_seeds(0..3 * EngineVariant::ALL.len() as u64);
+    let totals = run_seeds(0..3 * EngineDesign::ALL.len() as u64);
 
     assert!(totals.failures.is_empty(), "{}", totals.failures.join("\n"));
     assert!(totals.linkable.is_exact(99), "{}", totals.linkable);
@@ -128,7 +128,7 @@ fn many_fleets_learn() {
     }
 }
 
-fn cold_engine(design: EngineVariant) -> EngineSetup {
+fn cold_engine(design: EngineDesign) -> EngineSetup {
     EngineSetup {
         design,
         traffic: WorkloadKind::Chats,
@@ -140,7 +140,7 @@ fn cold_engine(design: EngineVariant) -> EngineSetup {
 
 #[test]
 fn index_without_event_loss_is_exact_without_learning_queries() {
-    for design in EngineVariant::ALL {
+    for design in EngineDesign::ALL {
         let found = run(&Scenario::calm(Rules::NEWEST, cold_engine(design))).remove(0);
 
         assert_eq!(found.violations, BTreeSet::new(), "{design:?}");
@@ -151,7 +151,7 @@ fn index_without_event_loss_is_exact_without_learning_queries() {
 
 #[test]
 fn only_learning_learns_a_system_prompt_that_is_older_than_the_replay() {
-    for (design, kept) in [(EngineVariant::Vllm, 8), (EngineVariant::Sglang, 0)] {
+    for (design, kept) in [(EngineDesign::Vllm, 8), (EngineDesign::Sglang, 0)] {
         let engine = EngineSetup {
             design,
             traffic: WorkloadKind::Documents,
@@ -180,12 +180,12 @@ fn only_learning_drops_the_blocks_whose_removal_was_missed() {
         run(&scenario).remove(0)
     };
 
-    let stale = three_outages(Rules::THIRD, EngineVariant::Vllm);
+    let stale = three_outages(Rules::THIRD, EngineDesign::Vllm);
     assert!(stale.violations.contains(&Violation::TooManyListed));
     assert!(stale.violations.contains(&Violation::StillSuspect));
     assert!(stale.tally.listed_ratio > 3.0, "{}", stale.tally);
 
-    for design in [EngineVariant::Vllm, EngineVariant::RandomSeed] {
+    for design in [EngineDesign::Vllm, EngineDesign::RandomSeed] {
         let with_learning = three_outages(Rules::NEWEST, design);
         assert_eq!(with_learning.violations, BTreeSet::new(), "{design:?}");
         assert!(with_learning.tally.is_exact(100), "{}", with_learning.tally);
@@ -195,7 +195,7 @@ fn only_learning_drops_the_blocks_whose_removal_was_missed() {
 /// By how many points fewer predictions are right if the index notices its losses than if it does not.
 fn cost_of_reacting(
     rules: Rules,
-    design: EngineVariant,
+    design: EngineDesign,
     traffic: WorkloadKind,
     every: usize,
 ) -> f64 {
@@ -225,10 +225,10 @@ fn cost_of_reacting(
 #[test]
 fn learning_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() {
     for (design, traffic) in [
-        (EngineVariant::Vllm, WorkloadKind::Chats),
-        (EngineVariant::SparseWindow, WorkloadKind::Agents),
-        (EngineVariant::CpuTier, WorkloadKind::ManyCustomers),
-        (EngineVariant::Mamba, WorkloadKind::LargeBlocks),
+        (EngineDesign::Vllm, WorkloadKind::Chats),
+        (EngineDesign::SparseWindow, WorkloadKind::Agents),
+        (EngineDesign::CpuTier, WorkloadKind::ManyCustomers),
+        (EngineDesign::Mamba, WorkloadKind::LargeBlocks),
     ] {
         for every in [usize::MAX, 100] {
             let cost = cost_of_reacting(Rules::NEWEST, design, traffic, every);
@@ -240,8 +240,8 @@ fn learning_after_event_loss_lowers_prediction_accuracy_by_at_most_two_points() 
 #[test]
 fn sweeping_at_every_gap_lowers_prediction_accuracy_by_more_than_two_points() {
     for (design, traffic) in [
-        (EngineVariant::CpuTier, WorkloadKind::ManyCustomers),
-        (EngineVariant::Mamba, WorkloadKind::LargeBlocks),
+        (EngineDesign::CpuTier, WorkloadKind::ManyCustomers),
+        (EngineDesign::Mamba, WorkloadKind::LargeBlocks),
     ] {
         let cost = cost_of_reacting(Rules::FOURTH, design, traffic, usize::MAX);
         assert!(cost > 2.0, "{design:?}: {cost:.1} points");

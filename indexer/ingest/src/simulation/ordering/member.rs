@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto_model::Publisher;
 
-use crate::simulation::design::EngineVariant;
+use crate::simulation::design::EngineDesign;
 use crate::simulation::engine::Engine;
 use crate::simulation::feed::EngineEventFeed;
 use crate::simulation::request::Request;
@@ -35,7 +35,7 @@ impl EngineWithPrompts {
         Self {
             number,
             publisher: publisher(number),
-            engine: Engine::new(EngineVariant::Vllm, kept),
+            engine: Engine::new(EngineDesign::Vllm, kept),
             shared: prompts_from(0),
             own: vec![own_prompts(number, 1)],
         }

@@ -17,7 +17,7 @@ use crate::translate::pending::events_command;
 /// Decoder, translator and state for one publisher.
 struct Pipeline {
     translator: Translator,
-    context: SharedTranslatorResources,
+    context: TranslateContext,
     state: State,
     sequence: u64,
 }

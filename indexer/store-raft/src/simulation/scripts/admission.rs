@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use super::{Outcome, append, expect, first_leads, lose_disk, machine, play, ready, restart};
 use crate::settings::MemberPattern;
-use crate::simulation::fleet::SimulatedRaftCluster;
+use crate::simulation::fleet::Fleet;
 use crate::types::NodeId;
 
 /// Starts an empty node that knows the store's nodes, and that their `peers` do not name. Returns
 /// the index of its machine.
-async fn start_stray(fleet: &mut SimulatedRaftCluster, id: NodeId) -> Result<usize, String> {
+async fn start_stray(fleet: &mut Fleet, id: NodeId) -> Result<usize, String> {
     let index = fleet.add(id);
     fleet.machines[index].abandoned = true;
     fleet.pass(Duration::ZERO).await?;
     Ok(index)
 }
 
-async fn expect_refusal(fleet: &mut SimulatedRaftCluster, index: usize, text: &str) -> Outcome {
+async fn expect_refusal(fleet: &mut Fleet, index: usize, text: &str) -> Outcome {
     expect(fleet, text, |fleet| {
         let process = fleet.machines[index].process.as_ref();
         let reason = process.and_then(|process| process.store.unready());
@@ -25,14 +25,14 @@ async fn expect_refusal(fleet: &mut SimulatedRaftCluster, index: usize, text: &s
     .await
 }
 
-fn votes(fleet: &SimulatedRaftCluster, index: usize) -> bool {
+fn votes(fleet: &Fleet, index: usize) -> bool {
     let process = fleet.machines[index].process.as_ref();
     process.is_some_and(|process| {
         process.store.node.cluster.is_voter() && process.store.unready().is_none()
     })
 }
 
-async fn expect_vote(fleet: &mut SimulatedRaftCluster, index: usize) -> Outcome {
+async fn expect_vote(fleet: &mut Fleet, index: usize) -> Outcome {
     expect(fleet, "the node votes", |fleet| votes(fleet, index)).await
 }
 

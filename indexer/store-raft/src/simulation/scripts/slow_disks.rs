@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Outcome, admin, append, first_leads, machine, node, play, ready, restart};
 use crate::simulation::disk::HANGS;
-use crate::simulation::fleet::SimulatedRaftCluster;
+use crate::simulation::fleet::Fleet;
 use crate::simulation::host::world;
 use crate::simulation::schedule::{calm, slow_all_disks};
 use crate::types::NodeId;
@@ -21,22 +21,21 @@ fn slow_disk(id: NodeId, fsync: Duration) {
     world().fsyncs.lock().insert(machine(id), fsync);
 }
 
-fn highest_term(fleet: &SimulatedRaftCluster) -> u64 {
+fn highest_term(fleet: &Fleet) -> u64 {
     let terms = fleet.running().map(|(_, store)| store.status().term);
     terms.max().expect("a node runs")
 }
 
 /// Makes node 1 the leader, and returns its term.
-async fn term_of_first(fleet: &SimulatedRaftCluster) -> u64 {
+async fn term_of_first(fleet: &Fleet) -> u64 {
     first_leads(fleet).await;
     highest_term(fleet)
 }
 
 /// Expects another leader than node 1 within `limit`, while the writer appends.
-async fn first_is_replaced(fleet: &mut SimulatedRaftCluster, limit: Duration) -> Outcome {
+async fn first_is_replaced(fleet: &mut Fleet, limit: Duration) -> Outcome {
     fleet.writer.lock().limit = usize::MAX;
-    let other_leads =
-        |fleet: &SimulatedRaftCluster| fleet.leader().is_some_and(|(index, _)| index != machine(1));
+    let other_leads = |fleet: &Fleet| fleet.leader().is_some_and(|(index, _)| index != machine(1));
     if !fleet.wait(limit, other_leads).await? {
         return Err(format!("node 1 is not replaced within {limit:?}"));
     }

@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use super::{Outcome, admin, append, expect, machine, node, play};
 use crate::admin::AdminClient;
-use crate::simulation::fleet::SimulatedRaftCluster;
+use crate::simulation::fleet::Fleet;
 use crate::store::RaftStore;
 use crate::types::NodeId;
 
 /// Makes a store of the empty machines with these indices. The fleet neither checks nor restarts
 /// its nodes, and the writer does not know them.
-async fn second_store(
-    fleet: &mut SimulatedRaftCluster,
-    indices: &[usize],
-) -> Result<Vec<Arc<RaftStore>>, String> {
+async fn second_store(fleet: &mut Fleet, indices: &[usize]) -> Result<Vec<Arc<RaftStore>>, String> {
     // The first revision comes from the real clock, which must have moved for a younger store.
     std::thread::sleep(Duration::from_millis(2));
     let with_peers = std::mem::replace(&mut fleet.with_peers, false);
@@ -37,12 +34,12 @@ async fn second_store(
     Ok(nodes)
 }
 
-async fn expect_ready(fleet: &mut SimulatedRaftCluster, nodes: &[Arc<RaftStore>]) -> Outcome {
-    let ready = |_: &SimulatedRaftCluster| nodes.iter().all(|node| node.unready().is_none());
+async fn expect_ready(fleet: &mut Fleet, nodes: &[Arc<RaftStore>]) -> Outcome {
+    let ready = |_: &Fleet| nodes.iter().all(|node| node.unready().is_none());
     expect(fleet, "the second store is ready", ready).await
 }
 
-async fn expect_yielding(fleet: &mut SimulatedRaftCluster, nodes: &[Arc<RaftStore>]) -> Outcome {
+async fn expect_yielding(fleet: &mut Fleet, nodes: &[Arc<RaftStore>]) -> Outcome {
     let yields = |node: &Arc<RaftStore>| {
         let reason = node.unready();
         reason.is_some_and(|reason| reason.contains("has met the older store"))
@@ -53,7 +50,7 @@ async fn expect_yielding(fleet: &mut SimulatedRaftCluster, nodes: &[Arc<RaftStor
     .await
 }
 
-fn assert_ready(fleet: &SimulatedRaftCluster, ids: &[NodeId]) {
+fn assert_ready(fleet: &Fleet, ids: &[NodeId]) {
     for id in ids {
         assert_eq!(node(fleet, *id).expect("it runs").unready(), None);
     }
@@ -70,7 +67,7 @@ fn younger_store_at_a_members_address_is_unready_until_older_store_is_gone() {
         fleet.machines[unknown].abandoned = true;
         let younger = second_store(fleet, &[machine(1), unknown]).await?;
 
-        let start_older = |fleet: &mut SimulatedRaftCluster| {
+        let start_older = |fleet: &mut Fleet| {
             for id in [2, 3] {
                 fleet.kill(machine(id), Some(Duration::ZERO));
             }
@@ -125,7 +122,7 @@ fn a_mistyped_join_stops_no_store() {
             .await
             .expect_err("refused");
 
-        let stops = |_: &SimulatedRaftCluster| younger[0].unready().is_some();
+        let stops = |_: &Fleet| younger[0].unready().is_some();
         assert!(!fleet.wait(Duration::from_secs(10), stops).await?);
         Ok(())
     });

@@ -7,7 +7,7 @@ use proto_model::Revision;
 
 /// Why a watch cannot continue at its node.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum WatchNodeError {
+pub(super) enum NodeFault {
     #[error(transparent)]
     Failed(#[from] StoreFailure),
     #[error("silent for {0:?}")]

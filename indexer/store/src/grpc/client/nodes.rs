@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::grpc::ClusterIdInterceptor;
+use crate::grpc::ExpectedStore;
 
 /// A node that failed is tried after all others for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ pub(super) struct KnownStoreNodes {
     health: Mutex<NodeCallHistory>,
     /// Where appends go first.
     leader: Mutex<String>,
-    store: Mutex<ClusterIdInterceptor>,
+    store: Mutex<ExpectedStore>,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl KnownStoreNodes {
     }
 
     /// Replaces the store and its learnt addresses.
-    pub(super) fn learn(&self, store: ClusterIdInterceptor, mut members: Vec<String>) {
+    pub(super) fn learn(&self, store: ExpectedStore, mut members: Vec<String>) {
         members.retain(|address| !self.configured.contains(address));
         *self.learnt.lock() = members;
         *self.store.lock() = store;
@@ -59,7 +59,7 @@ impl KnownStoreNodes {
         }
     }
 
-    pub(super) fn expected_store(&self) -> ClusterIdInterceptor {
+    pub(super) fn expected_store(&self) -> ExpectedStore {
         self.store.lock().clone()
     }
 
@@ -174,11 +174,11 @@ mod tests {
     fn learnt_members_follow_the_configured_ones_until_they_leave() {
         let nodes = KnownStoreNodes::new(vec!["a:1".to_owned()]);
         nodes.learn(
-            ClusterIdInterceptor::default(),
+            ExpectedStore::default(),
             ["b:1", "a:1"].map(str::to_owned).to_vec(),
         );
         assert_eq!(nodes.in_order(), ["a:1", "b:1"]);
-        nodes.learn(ClusterIdInterceptor::default(), vec!["c:1".to_owned()]);
+        nodes.learn(ExpectedStore::default(), vec!["c:1".to_owned()]);
         assert_eq!(nodes.in_order(), ["a:1", "c:1"]);
         assert_eq!(nodes.after("a:1"), "c:1");
     }

@@ -7,12 +7,12 @@ use proto_api::v1::watch_response::Item;
 use proto_api::{InvalidResponse, v1};
 use proto_model::{Delta, Fingerprint, Revision};
 
-use super::fault::WatchNodeError;
+use super::fault::NodeFault;
 use crate::seam::{Position, WatchItem};
 
 /// Validates what nodes send. Rejects anything that precedes the reader's position, was already
 /// delivered, or follows a gap.
-pub(super) struct WatchSequenceValidator {
+pub(super) struct ResumePosition {
     /// The revision that the reader resumed from, then the last one delivered.
     at: Option<Revision>,
     fingerprint: Option<Fingerprint>,
@@ -32,7 +32,7 @@ pub(super) enum MessageAction {
     NeedsSnapshot(Revision),
 }
 
-impl WatchSequenceValidator {
+impl ResumePosition {
     pub(super) fn new(after: Option<Position>, revision_bytes_max: usize) -> Self {
         Self {
             at: after.map(|position| position.revision),
@@ -60,17 +60,13 @@ impl WatchSequenceValidator {
         self.partial = PartialRevision::default();
     }
 
-    pub(super) fn take(
-        &mut self,
-        item: Item,
-        bytes: usize,
-    ) -> Result<MessageAction, WatchNodeError> {
+    pub(super) fn take(&mut self, item: Item, bytes: usize) -> Result<MessageAction, NodeFault> {
         let action = match item {
             Item::SnapshotBegin(_) => self.snapshot_begin()?,
             Item::Snapshot(piece) if self.within_snapshot => {
                 MessageAction::Deliver(WatchItem::Snapshot(deltas(piece.deltas)?))
             }
-            Item::Snapshot(_) => return Err(WatchNodeError::Unexpected("a snapshot piece")),
+            Item::Snapshot(_) => return Err(NodeFault::Unexpected("a snapshot piece")),
             Item::SnapshotEnd(end) => self.snapshot_end(end)?,
             Item::Changes(changes) => self.changes(changes, bytes)?,
             Item::Heartbeat(heartbeat) => self.heartbeat(&heartbeat)?,
@@ -85,9 +81,9 @@ impl WatchSequenceValidator {
         Ok(action)
     }
 
-    fn snapshot_begin(&mut self) -> Result<MessageAction, WatchNodeError> {
+    fn snapshot_begin(&mut self) -> Result<MessageAction, NodeFault> {
         if self.within_snapshot || self.partial.is_open() {
-            return Err(WatchNodeError::Unexpected("the beginning of a snapshot"));
+            return Err(NodeFault::Unexpected("the beginning of a snapshot"));
         }
         match self.at {
             Some(revision) if self.begun => Ok(MessageAction::NeedsSnapshot(revision)),
@@ -98,11 +94,11 @@ impl WatchSequenceValidator {
         }
     }
 
-    fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, WatchNodeError> {
+    fn snapshot_end(&mut self, end: v1::SnapshotEnd) -> Result<MessageAction, NodeFault> {
         let revision = Revision(end.revision);
         let fingerprint = end.fingerprint.map(Into::into);
         if !self.within_snapshot {
-            return Err(WatchNodeError::Unexpected("the end of a snapshot"));
+            return Err(NodeFault::Unexpected("the end of a snapshot"));
         }
 
         // The node is behind, or has another history. `within_snapshot` stays set, so
@@ -110,7 +106,7 @@ impl WatchSequenceValidator {
         if let Some(reached) = self.at
             && revision < reached
         {
-            return Err(WatchNodeError::OlderSnapshot {
+            return Err(NodeFault::OlderSnapshot {
                 offered: revision,
                 at: reached,
             });
@@ -126,21 +122,17 @@ impl WatchSequenceValidator {
     }
 
     /// The revision that changes and heartbeats continue from. `what` names the item for the fault.
-    fn reached(&self, what: &'static str) -> Result<Revision, WatchNodeError> {
+    fn reached(&self, what: &'static str) -> Result<Revision, NodeFault> {
         match self.at {
             Some(revision) if !self.within_snapshot => Ok(revision),
-            _ => Err(WatchNodeError::Unexpected(what)),
+            _ => Err(NodeFault::Unexpected(what)),
         }
     }
 
-    fn changes(
-        &mut self,
-        changes: v1::Changes,
-        bytes: usize,
-    ) -> Result<MessageAction, WatchNodeError> {
+    fn changes(&mut self, changes: v1::Changes, bytes: usize) -> Result<MessageAction, NodeFault> {
         let reached = self.reached("a change")?;
         if changes.revision <= reached.0 {
-            return Err(WatchNodeError::WrongRevision {
+            return Err(NodeFault::WrongRevision {
                 found: changes.revision,
                 at: reached.0,
             });
@@ -157,12 +149,12 @@ impl WatchSequenceValidator {
         })
     }
 
-    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, WatchNodeError> {
+    fn heartbeat(&mut self, heartbeat: &v1::Heartbeat) -> Result<MessageAction, NodeFault> {
         let reached = self.reached("a heartbeat")?;
 
         // With a lower revision the node is behind. With a higher one a change was lost.
         if heartbeat.revision != reached.0 || self.partial.is_open() {
-            return Err(WatchNodeError::WrongRevision {
+            return Err(NodeFault::WrongRevision {
                 found: heartbeat.revision,
                 at: reached.0,
             });
@@ -195,7 +187,7 @@ impl PartialRevision {
         changes: v1::Changes,
         bytes: usize,
         bytes_max: usize,
-    ) -> Result<Option<WatchItem>, WatchNodeError> {
+    ) -> Result<Option<WatchItem>, NodeFault> {
         let revision = changes.revision;
         let applied_at_ms = changes.applied_at_ms;
         let fingerprint = changes.fingerprint.map(Into::into);
@@ -210,11 +202,11 @@ impl PartialRevision {
         }
 
         if self.is_open() && self.revision != revision {
-            return Err(WatchNodeError::Unexpected("a part of another revision"));
+            return Err(NodeFault::Unexpected("a part of another revision"));
         }
         self.bytes = self.bytes.saturating_add(bytes.max(1));
         if self.bytes > bytes_max {
-            return Err(WatchNodeError::RevisionTooLarge { limit: bytes_max });
+            return Err(NodeFault::RevisionTooLarge { limit: bytes_max });
         }
 
         self.revision = revision;
@@ -280,13 +272,13 @@ mod tests {
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 10, 100).expect("in order");
         let error = parts.add(part(8, false), 10, 100).expect_err("between");
-        assert!(matches!(error, WatchNodeError::Unexpected(_)), "{error}");
+        assert!(matches!(error, NodeFault::Unexpected(_)), "{error}");
 
         let mut parts = PartialRevision::default();
         parts.add(part(7, true), 60, 100).expect("in bounds");
         let error = parts.add(part(7, true), 60, 100).expect_err("too much");
         assert!(
-            matches!(error, WatchNodeError::RevisionTooLarge { .. }),
+            matches!(error, NodeFault::RevisionTooLarge { .. }),
             "{error}"
         );
     }

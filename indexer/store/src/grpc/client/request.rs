@@ -9,7 +9,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Extensions, Request, Status};
 
 use super::diagnosis::failure;
-use crate::grpc::{ClusterIdInterceptor, RENEWS_LEASES};
+use crate::grpc::{ExpectedStore, RENEWS_LEASES};
 use crate::seam::AppendError;
 
 /// A change of drains has a call of its own, because it needs more than the right to write.
@@ -35,7 +35,7 @@ impl BatchRequest {
 
     pub(super) async fn send(
         &self,
-        store: &mut StoreClient<InterceptedService<ReconnectingChannel, ClusterIdInterceptor>>,
+        store: &mut StoreClient<InterceptedService<ReconnectingChannel, ExpectedStore>>,
         mut metadata: MetadataMap,
     ) -> Result<v1::AppendResponse, Status> {
         let extensions = Extensions::new();

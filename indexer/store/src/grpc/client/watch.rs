@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::SharedStoreClient;
 use super::connect::{OpenWatchStream, open};
-use super::fault::WatchNodeError;
-use super::position::{MessageAction, WatchSequenceValidator};
+use super::fault::NodeFault;
+use super::position::{MessageAction, ResumePosition};
 use crate::clocks::steady_ms;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
 
 pub(super) fn watch(client: Arc<SharedStoreClient>, after: Option<Position>) -> WatchStream {
     let watcher = RemoteWatcher {
-        position: WatchSequenceValidator::new(after, client.settings.revision_bytes_max),
+        position: ResumePosition::new(after, client.settings.revision_bytes_max),
         client,
         node: None,
         failing: None,
@@ -29,7 +29,7 @@ pub(super) fn watch(client: Arc<SharedStoreClient>, after: Option<Position>) -> 
 
 struct RemoteWatcher {
     client: Arc<SharedStoreClient>,
-    position: WatchSequenceValidator,
+    position: ResumePosition,
     node: Option<OpenWatchStream>,
     /// Set while nodes accept the watch and fail before they deliver anything.
     failing: Option<WatchFailureStreak>,
@@ -70,9 +70,9 @@ impl RemoteWatcher {
         }
     }
 
-    async fn read(&mut self, node: &mut OpenWatchStream) -> Result<MessageAction, WatchNodeError> {
+    async fn read(&mut self, node: &mut OpenWatchStream) -> Result<MessageAction, NodeFault> {
         if !self.client.nodes.contains(&node.address) {
-            return Err(WatchNodeError::NoMember);
+            return Err(NodeFault::NoMember);
         }
 
         let silent = self.client.settings.watch_silent;
@@ -80,9 +80,9 @@ impl RemoteWatcher {
             Some(first) => first,
             None => timeout(silent, node.stream.message())
                 .await
-                .map_err(|_| WatchNodeError::Silent(silent))?
+                .map_err(|_| NodeFault::Silent(silent))?
                 .map_err(|status| StoreFailure::from(&status))?
-                .ok_or(WatchNodeError::Finished)?,
+                .ok_or(NodeFault::Finished)?,
         };
         node.clock.observe(&message, steady_ms());
 
@@ -99,17 +99,17 @@ impl RemoteWatcher {
 
     /// Records a node's fault. Within a snapshot the watch ends, because another node cannot
     /// continue the snapshot.
-    fn record_fault(&mut self, address: &str, fault: &WatchNodeError) -> Result<(), WatchError> {
-        if let WatchNodeError::Failed(StoreFailure::Lagged { .. }) = fault {
+    fn record_fault(&mut self, address: &str, fault: &NodeFault) -> Result<(), WatchError> {
+        if let NodeFault::Failed(StoreFailure::Lagged { .. }) = fault {
             self.client.metrics.lagged.inc();
         } else {
             self.client.nodes.failed(address);
         }
 
-        if let WatchNodeError::Failed(StoreFailure::Diverged { at }) = *fault {
+        if let NodeFault::Failed(StoreFailure::Diverged { at }) = *fault {
             return Err(WatchError::Diverged { at });
         }
-        if let WatchNodeError::OlderSnapshot { offered, at } = *fault {
+        if let NodeFault::OlderSnapshot { offered, at } = *fault {
             return Err(WatchError::WentBack { offered, at });
         }
         if self.position.within_snapshot() {
@@ -124,7 +124,7 @@ impl RemoteWatcher {
 
     /// Waits before the next node, and ends the watch when nodes have failed for
     /// longer than `watch_patience`.
-    async fn back_off(&mut self, fault: &WatchNodeError) -> Result<(), WatchError> {
+    async fn back_off(&mut self, fault: &NodeFault) -> Result<(), WatchError> {
         let settings = &self.client.settings;
         let failing = self.failing.get_or_insert_with(|| WatchFailureStreak {
             since: Instant::now(),

@@ -23,7 +23,7 @@ use crate::seam::{Appended, IndexWatch, IndexWriter};
 /// crafted to take more.
 const MEMORY_FACTOR: usize = 2;
 
-pub(super) struct StoreRpcHandlers {
+pub(super) struct Handlers {
     pub(super) writer: Arc<dyn IndexWriter>,
     pub(super) watch: Arc<dyn IndexWatch>,
     pub(super) settings: StoreServiceSettings,
@@ -34,7 +34,7 @@ pub(super) struct StoreRpcHandlers {
     pub(super) older_ingestors: Arc<OlderIngestorLeaseKeeper>,
 }
 
-impl StoreRpcHandlers {
+impl Handlers {
     async fn append_batch(
         &self,
         mut request: Request<AppendRequest>,
@@ -95,7 +95,7 @@ fn response(appended: &Appended) -> Response<v1::AppendResponse> {
 }
 
 #[tonic::async_trait]
-impl Store for StoreRpcHandlers {
+impl Store for Handlers {
     async fn append(
         &self,
         request: Request<AppendRequest>,

@@ -6,12 +6,12 @@ use anyhow::Result;
 use clap::ValueEnum as _;
 use rayon::prelude::*;
 
-use super::figures::{self, LatencyMetric, ReplayStatistics};
+use super::figures::{self, Figures, LatencyMetric};
 use crate::Report;
 use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::{ClientOptions, PickerOptions, ReplaySetup};
 use crate::fleet::routers::rivals::{RivalRouter, RivalRoutingPolicy};
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::Trace;
 
 /// Rivals are tuned on these seeds, and everything is measured on others.
@@ -116,12 +116,12 @@ impl KvatlasVariant {
 /// The figures of all policies on one trace and fleet.
 #[derive(Debug, Clone)]
 pub(crate) struct Comparison {
-    pub(crate) ours: ReplayStatistics,
+    pub(crate) ours: Figures,
     /// Says whether `ours` had KV events.
     pub(crate) setting: &'static str,
     /// KVAtlas with one setting changed, by the name of the change.
-    pub(crate) variants: Vec<(&'static str, ReplayStatistics)>,
-    pub(crate) rivals: Vec<(RivalRoutingPolicy, ReplayStatistics)>,
+    pub(crate) variants: Vec<(&'static str, Figures)>,
+    pub(crate) rivals: Vec<(RivalRoutingPolicy, Figures)>,
 }
 
 impl Comparison {
@@ -143,11 +143,7 @@ impl Comparison {
             let figures = mean_of(setup, seeds, |setup| {
                 let mut without = setup.clone();
                 without.pickers.ttft_objective = None;
-                replay(
-                    trace,
-                    setup,
-                    &mut KvatlasRouterAdapter::new(trace, &without),
-                )
+                replay(trace, setup, &mut ShippedRouter::new(trace, &without))
             });
             variants.push(("no objective", figures));
         }
@@ -170,7 +166,7 @@ impl Comparison {
     }
 
     /// The variants and the rivals, with their names.
-    pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &ReplayStatistics)> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
         let variants = self.variants.iter().map(|(name, figures)| (*name, figures));
         let rivals = self
             .rivals
@@ -180,7 +176,7 @@ impl Comparison {
     }
 
     /// A variant or a rival, if it was measured.
-    pub(crate) fn other(&self, name: &str) -> Option<&ReplayStatistics> {
+    pub(crate) fn other(&self, name: &str) -> Option<&Figures> {
         let (_, figures) = self.others().find(|(other, _)| *other == name)?;
         Some(figures)
     }
@@ -212,7 +208,7 @@ impl Comparison {
     /// Adds a line for each policy, and a finding if events raise the response time (I22) or the
     /// mean TTFT.
     pub(crate) fn add_to(&self, report: &mut Report, row_name: &str) {
-        let mut add = |policy: &str, setting: &str, figures: &ReplayStatistics| {
+        let mut add = |policy: &str, setting: &str, figures: &Figures| {
             let names = [row_name, policy].map(str::to_owned).into_iter();
             let values = figures
                 .columns()
@@ -236,9 +232,9 @@ impl Comparison {
     }
 }
 
-pub(crate) fn ours(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> ReplayStatistics {
+pub(crate) fn ours(trace: &Trace, setup: &ReplaySetup, seeds: &[u64]) -> Figures {
     mean_of(setup, seeds, |setup| {
-        replay(trace, setup, &mut KvatlasRouterAdapter::new(trace, setup))
+        replay(trace, setup, &mut ShippedRouter::new(trace, setup))
     })
 }
 
@@ -247,7 +243,7 @@ pub(crate) fn theirs(
     trace: &Trace,
     setup: &ReplaySetup,
     seeds: &[u64],
-) -> ReplayStatistics {
+) -> Figures {
     mean_of(setup, seeds, |setup| {
         replay(trace, setup, &mut RivalRouter::new(rival, trace, setup))
     })
@@ -258,8 +254,8 @@ fn tuned_rivals(
     trace: &Trace,
     setup: &ReplaySetup,
     seeds: &[u64],
-) -> Vec<(RivalRoutingPolicy, ReplayStatistics)> {
-    let lateness = |figures: &ReplayStatistics| figures.ttft_mean * figures.ttft_p90;
+) -> Vec<(RivalRoutingPolicy, Figures)> {
+    let lateness = |figures: &Figures| figures.ttft_mean * figures.ttft_p90;
     let best_of = |settings: Vec<RivalRoutingPolicy>| {
         if let [only] = settings[..] {
             return Some(only);
@@ -289,10 +285,10 @@ fn tuned_rivals(
 fn mean_of(
     setup: &ReplaySetup,
     seeds: &[u64],
-    replay: impl Fn(&ReplaySetup) -> ReplayStatistics + Sync,
-) -> ReplayStatistics {
+    replay: impl Fn(&ReplaySetup) -> Figures + Sync,
+) -> Figures {
     let run = |seed: &u64| replay(&setup.with_seed(*seed));
-    ReplayStatistics::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
+    Figures::mean(&seeds.par_iter().map(run).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -303,9 +299,9 @@ mod tests {
     #[test]
     fn comparison_fails_if_kv_events_lose_to_estimates_beyond_the_spread() {
         let of_seeds = |seconds: [f64; 2]| {
-            ReplayStatistics::mean(&seconds.map(|ttft_mean| ReplayStatistics {
+            Figures::mean(&seconds.map(|ttft_mean| Figures {
                 ttft_mean,
-                ..ReplayStatistics::default()
+                ..Figures::default()
             }))
         };
         let is_clean = |with_events, without| {

@@ -1,7 +1,7 @@
 //! What is measured of a replay. Times are in seconds, and count from a client's first try.
 
 use crate::fleet::traffic::trace::Request;
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 
 /// The usual share of the requests that fill the caches, and are not measured.
 pub(crate) const WARM_UP: f64 = 0.15;
@@ -41,7 +41,7 @@ impl LatencyMetric {
         }
     }
 
-    pub(crate) fn of(self, figures: &ReplayStatistics) -> f64 {
+    pub(crate) fn of(self, figures: &Figures) -> f64 {
         match self {
             Self::TtftMean => figures.ttft_mean,
             Self::TtftP90 => figures.ttft_p90,
@@ -50,7 +50,7 @@ impl LatencyMetric {
     }
 
     /// Half of the range over the seeds.
-    pub(crate) fn spread(self, figures: &ReplayStatistics) -> f64 {
+    pub(crate) fn spread(self, figures: &Figures) -> f64 {
         figures.spreads[self as usize]
     }
 }
@@ -70,7 +70,7 @@ pub(crate) struct ReplayedRequestResult {
 
 /// Of the requests after the warm-up. Times and hits leave out those that stay unanswered.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct ReplayStatistics {
+pub(crate) struct Figures {
     pub(crate) ttft_mean: f64,
     pub(crate) ttft_p90: f64,
     pub(crate) ttft_p99: f64,
@@ -104,7 +104,7 @@ impl ReplayedRequestResult {
     }
 }
 
-impl ReplayStatistics {
+impl Figures {
     /// `sent` are all requests, in the order of their first tries.
     pub(crate) fn of(sent: &[(&Request, ReplayedRequestResult)]) -> Self {
         Self::of_part(sent, measured(sent, WARM_UP), None)
@@ -129,7 +129,7 @@ impl ReplayStatistics {
         };
 
         let waits = answered.iter().map(|(_, it)| it.first_token - it.sent);
-        let waits = SortedSamples::of(waits.collect());
+        let waits = Quantiles::of(waits.collect());
         let decoding = sum(|_, it| it.last_token - it.first_token);
         let gaps = sum(|request, _| f64::from(request.reply_tokens - 1));
         let prompts = sum(|request, _| f64::from(request.prompt_tokens));
@@ -158,7 +158,7 @@ impl ReplayStatistics {
     pub(crate) fn mean(runs: &[Self]) -> Self {
         let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
         let spread = |latency: LatencyMetric| {
-            let values = SortedSamples::of(runs.iter().map(|run| latency.of(run)).collect());
+            let values = Quantiles::of(runs.iter().map(|run| latency.of(run)).collect());
             (values.at(1.0) - values.at(0.0)) / 2.0
         };
 

@@ -108,13 +108,13 @@ pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::fleet::results::figures::ReplayStatistics;
+    use crate::fleet::results::figures::Figures;
 
     /// A row with these mean times to the first token.
     pub(crate) fn row(ours: f64, mooncake: f64, round_robin: f64) -> Comparison {
-        let figures = |ttft_mean| ReplayStatistics {
+        let figures = |ttft_mean| Figures {
             ttft_mean,
-            ..ReplayStatistics::default()
+            ..Figures::default()
         };
         Comparison {
             ours: figures(ours),

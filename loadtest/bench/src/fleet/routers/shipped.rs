@@ -14,7 +14,7 @@ use crate::fleet::pickers::{
 use crate::fleet::replay::setup::{ClientOptions, ReplaySetup, RequestForm};
 use crate::fleet::traffic::trace::{Request, Trace, hash_of};
 
-pub(crate) struct KvatlasRouterAdapter<'a> {
+pub(crate) struct ShippedRouter<'a> {
     pub(crate) pickers: Pickers,
     index: SimulatedRouteIndex<'a>,
     trace: &'a Trace,
@@ -29,7 +29,7 @@ pub(crate) struct KvatlasRouterAdapter<'a> {
     adapters: Vec<Adapters>,
 }
 
-impl<'a> KvatlasRouterAdapter<'a> {
+impl<'a> ShippedRouter<'a> {
     pub(crate) fn new(trace: &'a Trace, setup: &ReplaySetup) -> Self {
         Self::with_topology(trace, setup, setup.topology())
     }
@@ -124,7 +124,7 @@ impl<'a> KvatlasRouterAdapter<'a> {
     }
 }
 
-impl<'a> Router<'a> for KvatlasRouterAdapter<'a> {
+impl<'a> Router<'a> for ShippedRouter<'a> {
     fn submit(&mut self, arrival: &Arrival<'_>, engines: &[Engine<'a>]) {
         self.submit_to(0, arrival, engines);
     }

@@ -11,7 +11,7 @@ use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::figures::ReplayedRequestResult;
 use crate::fleet::routers::router::{EngineView, Router as _};
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::{Request, Trace};
 
 /// How often an autoscaler decides, and for how long it must want fewer engines before it stops any.
@@ -72,7 +72,7 @@ impl Autoscaler {
         Vec<AutoscalerInterval>,
         Vec<(&'a Request, ReplayedRequestResult)>,
     ) {
-        let mut router = KvatlasRouterAdapter::new(trace, setup);
+        let mut router = ShippedRouter::new(trace, setup);
         let mut replay = Replay::new(trace, setup, Transfers::default());
         for engine in deployment.serving..setup.engines {
             replay.stop_engine(engine);
@@ -144,7 +144,7 @@ impl AutoscaledEngines {
         engines: usize,
         now: f64,
         replay: &mut Replay<'_>,
-        router: &mut KvatlasRouterAdapter<'_>,
+        router: &mut ShippedRouter<'_>,
     ) {
         self.ready_at.resize(engines, now + self.start_seconds);
 

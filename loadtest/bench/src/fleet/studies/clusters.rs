@@ -21,9 +21,9 @@ use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::figures::WARM_UP;
 use crate::fleet::routers::router::{Arrival, EngineView, Router};
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::{Trace, hash_of, uniform};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -70,7 +70,7 @@ struct MultiClusterRouter<'a> {
     engines: usize,
     seed: u64,
     day_seconds: f64,
-    router: KvatlasRouterAdapter<'a>,
+    router: ShippedRouter<'a>,
     /// By cluster: its requests at `read_at`, and those that it was sent since.
     requests: Vec<u32>,
     read_at: f64,
@@ -95,7 +95,7 @@ impl<'a> MultiClusterRouter<'a> {
             engines,
             seed: setup.seed,
             day_seconds: setup.requests(trace) as f64 / setup.load,
-            router: KvatlasRouterAdapter::with_topology(trace, setup, topology),
+            router: ShippedRouter::with_topology(trace, setup, topology),
             requests: Vec::new(),
             read_at: f64::NEG_INFINITY,
             homes: HashMap::new(),
@@ -188,7 +188,7 @@ fn measure(choice: ClusterPolicy, trace: &Trace, setup: &ReplaySetup) -> [f64; 4
     let crossed = measured.iter().filter(|(_, has)| *has).count() as f64;
     let (mean, crossed) = (waits.iter().sum::<f64>(), 100.0 * crossed);
     let count = waits.len() as f64;
-    let p90 = SortedSamples::of(waits).at(0.9);
+    let p90 = Quantiles::of(waits).at(0.9);
     [mean / count, p90, 100.0 * hit_rate, crossed / count]
 }
 

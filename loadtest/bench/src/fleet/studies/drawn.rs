@@ -13,7 +13,7 @@ use crate::fleet::engines::models::EngineModel::{Base, Fast, Large, Moe, Slow};
 use crate::fleet::replay::clients::WAVE_HEIGHT;
 use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
-use crate::fleet::results::figures::{LatencyMetric, ReplayStatistics};
+use crate::fleet::results::figures::{Figures, LatencyMetric};
 use crate::fleet::routers::rivals::RivalRoutingPolicy;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
@@ -65,9 +65,9 @@ enum MidRunChange {
 }
 
 struct StatisticsByPolicy {
-    ours: ReplayStatistics,
-    by_load: ReplayStatistics,
-    hashing: ReplayStatistics,
+    ours: Figures,
+    by_load: Figures,
+    hashing: Figures,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
@@ -112,7 +112,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
 fn summary(
     policy: &str,
     outcomes: &[StatisticsByPolicy],
-    other: fn(&StatisticsByPolicy) -> &ReplayStatistics,
+    other: fn(&StatisticsByPolicy) -> &Figures,
 ) -> String {
     let ratios = outcomes.iter().map(|outcome| outcome.ratio(other(outcome)));
     let mean = (ratios.clone().map(f64::ln).sum::<f64>() / outcomes.len() as f64).exp();
@@ -231,11 +231,11 @@ impl MidRunChange {
 }
 
 impl StatisticsByPolicy {
-    fn ratio(&self, other: &ReplayStatistics) -> f64 {
+    fn ratio(&self, other: &Figures) -> f64 {
         self.ours.answer_mean / other.answer_mean
     }
 
-    fn is_behind(&self, other: &ReplayStatistics) -> bool {
+    fn is_behind(&self, other: &Figures) -> bool {
         let spread = LatencyMetric::Response
             .spread(&self.ours)
             .max(LatencyMetric::Response.spread(other));

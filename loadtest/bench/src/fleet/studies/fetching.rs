@@ -4,15 +4,15 @@
 use anyhow::{Result, ensure};
 use rayon::prelude::*;
 
-use super::rows::PublicTraceCase;
+use super::rows::Row;
 use super::traces;
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::engines::transfers::{TransferHardware, Transfers};
 use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::ReplaySetup;
-use crate::fleet::results::figures::{self, ReplayStatistics, measured};
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::results::figures::{self, Figures, measured};
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::Trace;
 
 /// A request of an agent keeps the limits if its first token and the mean time between its tokens
@@ -59,14 +59,14 @@ struct FetchingVariant {
 /// Means over the seeds.
 #[derive(Debug)]
 struct MeanFetchingStatistics {
-    figures: ReplayStatistics,
+    figures: Figures,
     /// The share of the requests that keep [`LIMITS`].
     kept: f64,
     /// The share of the prompts' tokens that went over the network.
     fetched: f64,
 }
 
-pub(crate) fn run(table: &traces::Args, mut rows: Vec<PublicTraceCase>) -> Result<Report> {
+pub(crate) fn run(table: &traces::Args, mut rows: Vec<Row>) -> Result<Report> {
     let (args, seeds) = (&table.fetching, &table.seed[..]);
     ensure!(
         args.gbits > 0.0,
@@ -118,7 +118,7 @@ pub(crate) fn run(table: &traces::Args, mut rows: Vec<PublicTraceCase>) -> Resul
                     kept,
                     fetched,
                 } = measure(&trace, &setup, &variant, seeds);
-                let name = PublicTraceCase {
+                let name = Row {
                     load: setup.load,
                     ..*row
                 }
@@ -186,7 +186,7 @@ fn measure(
         settings.fetch.enabled = variant.fetches;
         settings.policy.tier_tokens = variant.hardware.tier_tokens as u32;
         settings.policy.fetch_rate = variant.hardware.tokens_per_second() as u32;
-        let mut router = KvatlasRouterAdapter::with_topology(trace, &setup, topology);
+        let mut router = ShippedRouter::with_topology(trace, &setup, topology);
 
         let transfers = Transfers::new(variant.hardware, setup.engines);
         let mut replay = Replay::new(trace, &setup, transfers);
@@ -201,12 +201,12 @@ fn measure(
                 && record.last_token - record.first_token <= LIMITS.1 * gaps
         });
         let kept = kept.count() as f64 / measured.len() as f64;
-        (ReplayStatistics::of(&sent), (kept, fetched))
+        (Figures::of(&sent), (kept, fetched))
     };
     let (figures, (kept, fetched)): (Vec<_>, (Vec<_>, Vec<_>)) = seeds.par_iter().map(run).unzip();
     let mean = |shares: Vec<f64>| shares.iter().sum::<f64>() / shares.len() as f64;
     MeanFetchingStatistics {
-        figures: ReplayStatistics::mean(&figures),
+        figures: Figures::mean(&figures),
         kept: mean(kept),
         fetched: mean(fetched),
     }

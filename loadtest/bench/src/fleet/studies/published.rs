@@ -14,10 +14,10 @@ use crate::fleet::engines::transfers::Transfers;
 use crate::fleet::replay::Replay;
 use crate::fleet::replay::setup::ReplaySetup;
 use crate::fleet::results::compare::KvatlasVariant;
-use crate::fleet::results::figures::{ReplayStatistics, ReplayedRequestResult};
+use crate::fleet::results::figures::{Figures, ReplayedRequestResult};
 use crate::fleet::routers::rivals::{RivalRouter, RivalRoutingPolicy};
 use crate::fleet::routers::router::Router;
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::generator::log_normal;
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
@@ -177,7 +177,7 @@ impl RoutingVariant {
 
         let mut router: Box<dyn Router<'_>> = match self {
             Self::Random => Box::new(RivalRouter::new(RivalRoutingPolicy::Random, &trace, &setup)),
-            _ => Box::new(KvatlasRouterAdapter::new(&trace, &setup)),
+            _ => Box::new(ShippedRouter::new(&trace, &setup)),
         };
         let mut replay = Replay::new(&trace, &setup, Transfers::default());
         replay.run_until(f64::INFINITY, &mut *router);
@@ -210,11 +210,11 @@ fn as_published(mut records: &[(&Request, ReplayedRequestResult)]) -> [String; 5
             .map(|(_, record)| record.last_token)
             .fold(0.0, f64::max);
         throughput += count * f64::from(REPLY_TOKENS) / (end - stage[0].1.sent);
-        stages.push((count, ReplayStatistics::of_part(stage, stage, None)));
+        stages.push((count, Figures::of_part(stage, stage, None)));
     }
 
     let answers: f64 = stages.iter().map(|(count, _)| count).sum();
-    let weighted = |of: fn(&ReplayStatistics) -> f64| {
+    let weighted = |of: fn(&Figures) -> f64| {
         let parts = stages.iter().map(|(count, figures)| count * of(figures));
         parts.sum::<f64>() / answers
     };

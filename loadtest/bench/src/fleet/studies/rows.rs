@@ -18,7 +18,7 @@ const DOCS: Source = (
 );
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PublicTraceCase {
+pub(crate) struct Row {
     pub(crate) source: Source,
     pub(crate) model: EngineModel,
     pub(crate) engines: usize,
@@ -26,8 +26,8 @@ pub(crate) struct PublicTraceCase {
     pub(crate) pause_max: f64,
 }
 
-const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> PublicTraceCase {
-    PublicTraceCase {
+const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> Row {
+    Row {
         source,
         model,
         engines,
@@ -37,7 +37,7 @@ const fn row(source: Source, model: EngineModel, engines: usize, load: f64) -> P
 }
 
 /// Each trace at a light load, near saturation and beyond it, and then on other engines.
-pub(crate) const ROWS: [PublicTraceCase; 22] = {
+pub(crate) const ROWS: [Row; 22] = {
     use EngineModel::{Base, Fast, Large, Moe, Slow, Small};
     [
         row(AGENTS, Moe, 8, 32.0),
@@ -47,7 +47,7 @@ pub(crate) const ROWS: [PublicTraceCase; 22] = {
         row(AGENTS, Large, 8, 110.0),
         row(AGENTS, Fast, 8, 32.0),
         row(AGENTS, Moe, 16, 104.0),
-        PublicTraceCase {
+        Row {
             pause_max: 600.0,
             ..row(AGENTS, Moe, 8, 72.0)
         },
@@ -68,7 +68,7 @@ pub(crate) const ROWS: [PublicTraceCase; 22] = {
     ]
 };
 
-impl PublicTraceCase {
+impl Row {
     pub(crate) fn setup(&self) -> ReplaySetup {
         ReplaySetup {
             pause_max: self.pause_max,

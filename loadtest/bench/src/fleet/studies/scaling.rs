@@ -9,7 +9,7 @@ use super::autoscaler::{AutoscaledEngines, Autoscaler, PERIOD_SECONDS, Signal};
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
-use crate::fleet::results::figures::{self, ReplayStatistics};
+use crate::fleet::results::figures::{self, Figures};
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace};
 
 #[derive(Debug, clap::Args)]
@@ -97,11 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<Report> {
             autoscaler.target.to_string(),
             format!("{hours:.1}"),
         ];
-        report.row(
-            setting
-                .into_iter()
-                .chain(ReplayStatistics::mean(&figures).columns()),
-        );
+        report.row(setting.into_iter().chain(Figures::mean(&figures).columns()));
     }
     Ok(report)
 }
@@ -131,7 +127,7 @@ fn measure(
     setup: &ReplaySetup,
     deployment: AutoscaledEngines,
     autoscaler: Autoscaler,
-) -> Result<(ReplayStatistics, f64)> {
+) -> Result<(Figures, f64)> {
     let (periods, records) = autoscaler.run(trace, setup, deployment);
     let engine_periods: usize = periods.iter().map(|period| period.engines).sum();
     let engine_seconds = PERIOD_SECONDS * engine_periods as f64;
@@ -152,7 +148,7 @@ fn measure(
         has_lasted,
         "the trace is used up before the load has fallen again: give a lower --load, or fewer --minutes"
     );
-    Ok((ReplayStatistics::of(&records), engine_seconds / 3_600.0))
+    Ok((Figures::of(&records), engine_seconds / 3_600.0))
 }
 
 #[cfg(test)]

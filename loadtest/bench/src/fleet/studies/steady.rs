@@ -13,7 +13,7 @@ use super::autoscaler::{AutoscaledEngines, Autoscaler, AutoscalerInterval, Signa
 use crate::Report;
 use crate::fleet::engines::models::EngineModel;
 use crate::fleet::replay::setup::{PickerOptions, ReplaySetup};
-use crate::fleet::results::figures::ReplayStatistics;
+use crate::fleet::results::figures::Figures;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions, load_of_engine};
 use crate::fleet::traffic::trace::{ArrivalTiming, Trace, hash_of};
 
@@ -83,7 +83,7 @@ struct SteadyLoadCase {
 /// The whole course of a run, and the figures of its second half.
 struct AutoscalingRunResult {
     periods: Vec<AutoscalerInterval>,
-    figures: ReplayStatistics,
+    figures: Figures,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Report> {
@@ -170,7 +170,7 @@ impl SteadyLoadCase {
             !records.is_empty(),
             "no request is sent: give more --minutes"
         );
-        let figures = ReplayStatistics::of(&records);
+        let figures = Figures::of(&records);
         Ok(AutoscalingRunResult { periods, figures })
     }
 
@@ -291,7 +291,7 @@ mod tests {
             };
             let outcome = AutoscalingRunResult {
                 periods: course.map(period).into(),
-                figures: ReplayStatistics::default(),
+                figures: Figures::default(),
             };
 
             let mut report = Report::default();

@@ -10,9 +10,9 @@ use crate::fleet::replay::conditions::BypassTraffic;
 use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::{ReplaySetup, RequestForm};
 use crate::fleet::results::compare::{KvatlasVariant, ours, theirs};
-use crate::fleet::results::figures::ReplayStatistics;
+use crate::fleet::results::figures::Figures;
 use crate::fleet::routers::rivals::RivalRoutingPolicy;
-use crate::fleet::routers::shipped::KvatlasRouterAdapter;
+use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::generator::{TrafficShape, TrafficShapeOptions};
 use crate::fleet::traffic::trace::{ArrivalTiming, Request, Trace, TraceBuilder, hash_of};
 
@@ -24,7 +24,7 @@ fn roomy() -> (Trace, ReplaySetup) {
     (trace, setup)
 }
 
-fn with(variant: KvatlasVariant, trace: &Trace, setup: &ReplaySetup) -> ReplayStatistics {
+fn with(variant: KvatlasVariant, trace: &Trace, setup: &ReplaySetup) -> Figures {
     let changed = variant.apply(setup).expect("it is a change");
     ours(trace, &changed, &[1])
 }
@@ -181,7 +181,7 @@ fn speculative_routes_raise_the_hit_rate_when_kv_events_are_late() {
     let hit_rate = |seconds| {
         let mut topology = setup.topology();
         topology.settings.speculation = std::time::Duration::from_secs(seconds);
-        let mut router = KvatlasRouterAdapter::with_topology(&trace, &setup, topology);
+        let mut router = ShippedRouter::with_topology(&trace, &setup, topology);
         replay(&trace, &setup, &mut router).hit_rate
     };
 
@@ -262,7 +262,7 @@ fn predictions_are_exact_under_eviction_if_requests_come_one_by_one() {
     }
     let mut setup = setup(EngineModel::Base, 16_000, 0.1);
     setup.conditions.scrape_seconds = 5.0;
-    let mut router = KvatlasRouterAdapter::new(&trace, &setup);
+    let mut router = ShippedRouter::new(&trace, &setup);
 
     let hit_rate = replay(&trace, &setup, &mut router).hit_rate;
 

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text, tracking};
 use crate::gateway::{Client, Fleet, Programs, post, start_index};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::usage::machine;
 
 #[derive(Debug, clap::Args)]
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
                 waits.extend(burst(args, &fleet, *context, *way).await?);
             }
         }
-        let waits = waits.map(SortedSamples::of);
+        let waits = waits.map(Quantiles::of);
         for (name, waits) in ["picked", "in turn"].iter().zip(&waits) {
             let times = [0.5, 0.99].map(|share| format!("{:.3}", waits.at(share)));
             let row = [context.to_string(), (*name).to_owned()];

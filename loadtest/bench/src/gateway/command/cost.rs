@@ -22,8 +22,8 @@ use crate::gateway::command::world::{
 use crate::gateway::envoy::PLAIN_PICKER;
 use crate::gateway::index::{TOKENIZER, start_index_on};
 use crate::gateway::{
-    ClosedLoopLoad, EchoEngine, Envoy, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup,
-    MakeRequest, Manifests, PickingMode, Programs, post, start_gateway, start_index,
+    EchoEngine, Envoy, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup, MakeRequest, Manifests,
+    PickingMode, Programs, SteadyLoad, post, start_gateway, start_index,
 };
 use crate::measure::{BenchmarkSubject, NamedSubject, measure, parse_seconds};
 use crate::report::name_of;
@@ -178,9 +178,7 @@ impl BenchmarkSubject for ClientLoad<'_> {
 
     async fn run_slice(&mut self) -> Result<u64> {
         let address = self.route.address;
-        for answer in
-            ClosedLoopLoad::run(address, self.connections, self.slice, &self.prompts).await
-        {
+        for answer in SteadyLoad::run(address, self.connections, self.slice, &self.prompts).await {
             ensure!(answer.status == 200, "a request has failed: {answer:?}");
             self.latencies.push(answer.took);
         }

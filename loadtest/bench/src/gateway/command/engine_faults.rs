@@ -24,9 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, raw, text};
-use crate::gateway::{
-    Client, FrontEnd, FrontEndWithEngines, InjectedOutage, Programs, post, with_header,
-};
+use crate::gateway::{Client, FrontEnd, InjectedOutage, Programs, Stack, post, with_header};
 use crate::report::name_of;
 
 #[derive(Debug, clap::Args)]
@@ -231,7 +229,7 @@ async fn measure_false_alarm(
 
 async fn cause(false_alarm: FalseAlarmTraffic, address: SocketAddr) -> Result<()> {
     if false_alarm == FalseAlarmTraffic::LongPrompt {
-        let request = FrontEndWithEngines::question(&text(LONG_PROMPT_TOKENS, 0));
+        let request = Stack::question(&text(LONG_PROMPT_TOKENS, 0));
         let answer = Client::once(address, request).await?;
         ensure!(
             answer.status == 200,
@@ -248,7 +246,7 @@ async fn cause(false_alarm: FalseAlarmTraffic, address: SocketAddr) -> Result<()
         let messages = json!([{"role": "user", "content": text(20, number)}]);
         let request = match (false_alarm, number % 4) {
             (FalseAlarmTraffic::FailingRequests, _) => {
-                FrontEndWithEngines::question(&format!("{number} {POISON}"))
+                Stack::question(&format!("{number} {POISON}"))
             }
             (_, 0) => raw("{\"messages\": ["),
             (_, 1) => post(
@@ -261,11 +259,7 @@ async fn cause(false_alarm: FalseAlarmTraffic, address: SocketAddr) -> Result<()
                 CHAT,
                 &json!({"model": MODEL, "messages": messages, "max_tokens": 1 << 30}),
             ),
-            _ => with_header(
-                FrontEndWithEngines::question("Hi"),
-                "x-data-parallel-rank",
-                "9",
-            ),
+            _ => with_header(Stack::question("Hi"), "x-data-parallel-rank", "9"),
         };
         let answer = Client::once(address, request).await?;
         ensure!(answer.status != 200, "bad request {number} was served");
@@ -279,8 +273,8 @@ async fn under_load(
     programs: &Programs,
     front_end: FrontEnd,
     development: bool,
-) -> Result<(FrontEndWithEngines, BackgroundClients)> {
-    let stack = FrontEndWithEngines::start(programs, front_end, ENGINES, |config| {
+) -> Result<(Stack, BackgroundClients)> {
+    let stack = Stack::start(programs, front_end, ENGINES, |config| {
         config.speed = 1.0;
         config.development = development;
     });
@@ -333,9 +327,7 @@ async fn keep_asking(address: SocketAddr, connection: u64, counts: Arc<[AtomicU6
                 None => Client::connect(address).await?,
             };
             let answer = client
-                .ask(FrontEndWithEngines::question(&format!(
-                    "{context} {number}"
-                )))
+                .ask(Stack::question(&format!("{context} {number}")))
                 .await?;
             kept = Some(client);
             anyhow::Ok(answer.status == 200)

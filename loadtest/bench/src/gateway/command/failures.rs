@@ -14,10 +14,10 @@ use loadtest_testbed::{Port, eventually};
 use tokio::sync::watch;
 
 use crate::Report;
-use crate::gateway::command::world::{CHAT, EchoDeployment, HOST, MODEL, decides_by, said, text};
+use crate::gateway::command::world::{CHAT, EchoWorld, HOST, MODEL, decides_by, said, text};
 use crate::gateway::{
-    ClosedLoopLoad, EchoEngine, MakeRequest, Manifests, ObservedResponse, PickingMode, Programs,
-    get, post, start_index, with_header,
+    EchoEngine, MakeRequest, Manifests, ObservedResponse, PickingMode, Programs, SteadyLoad, get,
+    post, start_index, with_header,
 };
 
 /// How it is run.
@@ -49,10 +49,10 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let index = start_index(programs, MODEL).await?;
     let (link, quality) = watch::channel(LinkQuality::Open);
     let proxy = Proxy::start(0, index.address(Port::Grpc), move |_| quality.clone()).await?;
-    let world = EchoDeployment::start(programs, ALL.len(), index, proxy.address()).await?;
+    let world = EchoWorld::start(programs, ALL.len(), index, proxy.address()).await?;
     let make = requests(&world.engines);
     let mut phases = FaultPhaseRunner {
-        steady: ClosedLoopLoad::start(
+        steady: SteadyLoad::start(
             world.gateway.envoy.inference,
             args.connections,
             PAUSE,
@@ -82,10 +82,10 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
 }
 
 struct FaultPhaseRunner {
-    world: EchoDeployment,
+    world: EchoWorld,
     /// Sets the quality of the proxy between picker and scorer.
     link: watch::Sender<LinkQuality>,
-    steady: ClosedLoopLoad,
+    steady: SteadyLoad,
     report: Report,
     hold: Duration,
     bound: Duration,

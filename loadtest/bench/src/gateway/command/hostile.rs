@@ -15,7 +15,7 @@ use loadtest_testbed::{Port, ResidentMemory, eventually};
 
 use self::streams::BackgroundStreams;
 use crate::Report;
-use crate::gateway::command::world::{EchoDeployment, MODEL, raw, said};
+use crate::gateway::command::world::{EchoWorld, MODEL, raw, said};
 use crate::gateway::{Programs, start_index};
 use crate::usage::open_files;
 
@@ -54,7 +54,7 @@ pub(crate) type Statuses = BTreeMap<u16, usize>;
 pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>> {
     let index = start_index(programs, MODEL).await?;
     let scorer = index.address(Port::Grpc);
-    let world = EchoDeployment::start(programs, 3, index, scorer).await?;
+    let world = EchoWorld::start(programs, 3, index, scorer).await?;
     for _ in 0..200 {
         world.gateway.ask(raw(said("warm").to_string())).await?;
     }
@@ -114,7 +114,7 @@ impl HostileCaseRunner {
     }
 
     /// The cases in which a connection misbehaves, not a body.
-    async fn clients(&mut self, args: &Args, world: &EchoDeployment) -> Result<()> {
+    async fn clients(&mut self, args: &Args, world: &EchoWorld) -> Result<()> {
         let address = world.gateway.envoy.inference;
         let slow = clients::slow(address, args.slow);
         self.run("bytes now and then, then gone", &[0], slow)
@@ -157,7 +157,7 @@ struct PickerResourceUsage {
 }
 
 impl PickerResourceUsage {
-    async fn of(world: &EchoDeployment) -> Result<Self> {
+    async fn of(world: &EchoWorld) -> Result<Self> {
         let picker = &world.gateway.picker;
         let metrics = picker.metrics().await?;
         Ok(Self {
@@ -171,7 +171,7 @@ impl PickerResourceUsage {
 
 /// Waits until the picker's resource usage is back at `before`; a finding if it never is.
 async fn check_released(
-    world: &EchoDeployment,
+    world: &EchoWorld,
     before: PickerResourceUsage,
     report: &mut Report,
 ) -> Result<()> {

@@ -21,8 +21,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, echoes, said, text};
 use crate::gateway::{
-    Body, Client, ClosedLoopLoad, EchoEngine, MakeRequest, Programs, post, start_gateway,
-    with_header,
+    Body, Client, EchoEngine, MakeRequest, Programs, SteadyLoad, post, start_gateway, with_header,
 };
 use crate::usage::open_files;
 
@@ -245,8 +244,7 @@ async fn requests(args: &Args, gateway: &Server, report: &mut Report) -> Result<
     for part in 1..=PARTS {
         while done < count * part / PARTS {
             let answers =
-                ClosedLoopLoad::run(gateway.address(Port::Listen), CONNECTIONS, LOAD_TIME, &make)
-                    .await;
+                SteadyLoad::run(gateway.address(Port::Listen), CONNECTIONS, LOAD_TIME, &make).await;
             ensure!(!answers.is_empty(), "nothing was answered");
             done += answers.len();
             failed += answers.iter().filter(|answer| answer.status != 200).count();

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{Client, FrontEnd, FrontEndWithEngines, Programs, post, with_header};
+use crate::gateway::{Client, FrontEnd, Programs, Stack, post, with_header};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -70,10 +70,9 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
         ("ranks", 1, args.count, true),
         ("ranks, without KVAtlas", 1, args.count, false),
     ] {
-        let stack =
-            FrontEndWithEngines::start(programs, args.front_end, engines.into(), |config| {
-                (config.speed, config.ranks) = (1.0, ranks);
-            });
+        let stack = Stack::start(programs, args.front_end, engines.into(), |config| {
+            (config.speed, config.ranks) = (1.0, ranks);
+        });
         let stack = stack.await?;
         let address = if is_routed {
             stack.address

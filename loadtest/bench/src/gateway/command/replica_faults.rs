@@ -12,9 +12,7 @@ use tokio::time::sleep;
 
 use crate::Report;
 use crate::gateway::command::world::{CHAT, HOST, MODEL, text};
-use crate::gateway::{
-    ClosedLoopLoad, Fleet, MakeRequest, Programs, post, start_gateway, start_index,
-};
+use crate::gateway::{Fleet, MakeRequest, Programs, SteadyLoad, post, start_gateway, start_index};
 use crate::usage::machine;
 
 const GATEWAYS: usize = 4;
@@ -48,7 +46,7 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
     for _ in 0..GATEWAYS {
         let engines = fleet.addresses();
         let gateway = start_gateway(&programs.kvatlas, &engines, &addresses, &[]).await?;
-        loads.push(ClosedLoopLoad::start(
+        loads.push(SteadyLoad::start(
             gateway.address(Port::Listen),
             CLIENTS,
             Duration::ZERO,

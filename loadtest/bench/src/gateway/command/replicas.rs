@@ -12,11 +12,11 @@ use loadtest_testbed::{Port, Server};
 use tokio::time::sleep;
 
 use self::news_delay::UpdateListener;
-use self::traffic::RequestSchedule;
+use self::traffic::Traffic;
 use crate::Report;
 use crate::gateway::command::world::{MODEL, total_processor_seconds};
 use crate::gateway::{Fleet, Programs, start_gateway, start_index};
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 use crate::usage::machine;
 
 /// New gateways all read every engine, until they have heard each other's samples.
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: &Args, programs: &Programs) -> Result<Vec<Report>>
     let mut report = Report::new(title, COLUMNS);
 
     for &seed in &args.seed {
-        let traffic = RequestSchedule::new(args, seed)?;
+        let traffic = Traffic::new(args, seed)?;
         for &gateways in &args.gateways {
             let figures = Box::pin(run_once(args, programs, gateways, &traffic)).await?;
             report.row(
@@ -107,7 +107,7 @@ async fn run_once(
     args: &Args,
     programs: &Programs,
     gateway_count: usize,
-    traffic: &RequestSchedule,
+    traffic: &Traffic,
 ) -> Result<[String; 10]> {
     let index = start_index(programs, MODEL).await?;
     let fleet = Fleet::start(args.engines, MODEL, &index, |config| {
@@ -170,7 +170,7 @@ async fn run_once(
     Ok([
         format!("{:.0}", served.len() as f64 / seconds),
         format!("{mean_wait:.3}"),
-        format!("{:.3}", SortedSamples::of(waits).at(0.9)),
+        format!("{:.3}", Quantiles::of(waits).at(0.9)),
         format!("{:.1}", 100.0 * cached / prompts),
         format!("{:.0}", 1e6 * gateway_seconds / served.len() as f64),
         format!("{:.3}", per_second(|counters| counters.scorer_seconds)),

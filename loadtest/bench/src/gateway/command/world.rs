@@ -23,13 +23,13 @@ pub(crate) const CHAT: &str = "/v1/chat/completions";
 pub(crate) const HOST: &str = "gateway.test";
 
 /// Engines, an index and a gateway in tracking mode.
-pub(crate) struct EchoDeployment {
+pub(crate) struct EchoWorld {
     pub(crate) engines: Vec<EchoEngine>,
     pub(crate) index: Server,
     pub(crate) gateway: EnvoyWithPicker,
 }
 
-impl EchoDeployment {
+impl EchoWorld {
     /// The gateway reaches the index at `scorer`, which may be a proxy.
     pub(crate) async fn start(
         programs: &Programs,
@@ -102,7 +102,7 @@ pub(crate) fn total_processor_seconds(processes: &[u32]) -> Result<f64> {
 
 /// [`EchoEngine::stepper`] of the engine that sends `response`.
 pub(crate) fn stepper<B>(
-    world: &EchoDeployment,
+    world: &EchoWorld,
     response: &http::Response<B>,
     test: &str,
 ) -> Result<impl Fn() + Send + Sync + 'static> {

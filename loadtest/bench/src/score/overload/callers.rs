@@ -112,7 +112,7 @@ impl Target {
 }
 
 /// Connects when a call needs it, also after the server has closed a connection.
-pub(super) struct ScoreConnectionPool {
+pub(super) struct Callers {
     target: Target,
     requests: Arc<RequestSource>,
     /// Sent with each HTTP call and each stream.
@@ -123,7 +123,7 @@ pub(super) struct ScoreConnectionPool {
     http_permits: Semaphore,
 }
 
-impl ScoreConnectionPool {
+impl Callers {
     pub(super) fn new(
         target: Target,
         requests: Arc<RequestSource>,

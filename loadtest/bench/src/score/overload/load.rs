@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::callers::{CallOutcome, ScoreConnectionPool};
-use crate::quantiles::SortedSamples;
+use super::callers::{CallOutcome, Callers};
+use crate::quantiles::Quantiles;
 use crate::usage::processor_seconds;
 
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ pub(super) struct Generator {
 }
 
 struct OutcomeCountingCaller {
-    callers: ScoreConnectionPool,
+    callers: Callers,
     server_process: u32,
     tally: watch::Sender<Tally>,
 }
@@ -62,16 +62,13 @@ struct Tally {
 /// In seconds.
 pub(super) struct OpenLoopTimes {
     /// Of the answers in time within the window.
-    pub(super) answers: SortedSamples,
+    pub(super) answers: Quantiles,
     /// By how much calls were sent behind their schedule.
-    pub(super) lags: SortedSamples,
+    pub(super) lags: Quantiles,
 }
 
 impl Generator {
-    pub(super) async fn when_answered(
-        callers: ScoreConnectionPool,
-        server_process: u32,
-    ) -> Result<Self> {
+    pub(super) async fn when_answered(callers: Callers, server_process: u32) -> Result<Self> {
         retry(LIMIT, async || {
             let reply = timeout(LIMIT, callers.call(LIMIT)).await??;
             ensure!(reply == CallOutcome::Answer, "a single call gets {reply:?}");
@@ -152,8 +149,8 @@ impl Generator {
         };
 
         let times = OpenLoopTimes {
-            answers: SortedSamples::of(tally.answer_seconds),
-            lags: SortedSamples::of(lags),
+            answers: Quantiles::of(tally.answer_seconds),
+            lags: Quantiles::of(lags),
         };
         Ok((tally.counts, times))
     }

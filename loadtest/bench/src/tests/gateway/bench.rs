@@ -46,12 +46,12 @@ pub(crate) async fn gateway_by_load(bed: &Testbed) -> Server {
 }
 
 /// Engines, picker and Envoy of one test.
-pub(crate) struct EnvoyFixture {
+pub(crate) struct TestBench {
     pub(crate) engines: Vec<EchoEngine>,
     pub(crate) gateway: EnvoyWithPicker,
 }
 
-impl EnvoyFixture {
+impl TestBench {
     /// Two engines on 127.0.0.1, picked by load.
     pub(crate) async fn start(pool: EnvoyClusterKind) -> Self {
         Self::with(pool, 2, |_| {}).await

@@ -6,7 +6,7 @@ use loadtest_testbed::{Metrics, Port, Role, Server, eventually};
 use serde_json::{Value, json};
 
 use crate::gateway::{Client, CompleteResponse, EchoEngine, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, echoes, said, testbed};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, echoes, said, testbed};
 
 /// A conversation has about 2,000 tokens, so two do not fit into this cache.
 const SMALL_CACHE: u32 = 3_000;
@@ -79,7 +79,7 @@ async fn gateway(engine: &EchoEngine, scorer: &Server) -> Server {
 async fn admission_by_cache_queues_requests_behind_envoy() {
     let engines = echoes(&["127.0.0.1:0"]).await;
     let scorer = scorer().await;
-    let bench = EnvoyFixture::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
+    let bench = TestBench::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
         setup.scorers.push(scorer.address(Port::Grpc));
         setup.settings.extend([
             "epp.scorer_timeout=60s".to_owned(),

@@ -5,18 +5,18 @@ use std::time::Duration;
 use loadtest_testbed::eventually;
 use simulator::EngineSim;
 
-use crate::gateway::{Client, FrontEnd, FrontEndWithEngines, InjectedOutage};
+use crate::gateway::{Client, FrontEnd, InjectedOutage, Stack};
 use crate::tests::gateway::bench::programs;
 
 /// Sends a new question. Returns whether it was answered before the client gave up.
-async fn ask(stack: &FrontEndWithEngines, patience: Duration) -> bool {
-    let request = FrontEndWithEngines::question(&rand::random::<u64>().to_string());
+async fn ask(stack: &Stack, patience: Duration) -> bool {
+    let request = Stack::question(&rand::random::<u64>().to_string());
     let answer = tokio::time::timeout(patience, Client::once(stack.address, request)).await;
     answer.is_ok_and(|answer| answer.unwrap().status == 200)
 }
 
 /// Sends questions until the engine is up, or until it is not.
-async fn until_up(stack: &FrontEndWithEngines, engine: &EngineSim, is_up: bool) {
+async fn until_up(stack: &Stack, engine: &EngineSim, is_up: bool) {
     let reached = async || {
         ask(stack, Duration::from_secs(3)).await;
         Ok(((stack.state(engine).await? == "up") == is_up).then_some(()))
@@ -26,7 +26,7 @@ async fn until_up(stack: &FrontEndWithEngines, engine: &EngineSim, is_up: bool) 
 
 async fn is_left_out_until_it_is_back(front_end: FrontEnd, outages: &[InjectedOutage]) {
     let development = outages.iter().any(|outage| outage.needs_development());
-    let stack = FrontEndWithEngines::start(programs(), front_end, 2, |config| {
+    let stack = Stack::start(programs(), front_end, 2, |config| {
         config.development = development
     });
     let stack = stack.await.unwrap();

@@ -3,14 +3,14 @@
 use simulator::process::free_port;
 
 use crate::gateway::{EchoEngine, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, chat, echoes, marked, said, with_header};
+use crate::tests::gateway::bench::{CHAT, TestBench, chat, echoes, marked, said, with_header};
 use crate::tests::gateway::requests::{large, whole};
 
 const CHOICES: &str = "epp.choices=2";
 
 /// Two engines: one looks idle and refuses, one looks busy and serves.
-async fn one_refuses() -> (EnvoyFixture, &'static str) {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OverrideHost, 2, |setup| {
+async fn one_refuses() -> (TestBench, &'static str) {
+    let bench = TestBench::with(EnvoyClusterKind::OverrideHost, 2, |setup| {
         setup.settings.push(CHOICES.to_owned());
     });
     let bench = bench.await;
@@ -67,7 +67,7 @@ async fn large_bodies_are_retried_on_routes_that_buffer_them() {
 async fn dead_endpoint_in_the_fallback_list_is_skipped() {
     let dead = format!("127.0.0.1:{}", free_port().await.unwrap());
     let mut engines = echoes(&[&dead, "127.0.0.1:0"]).await;
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OverrideHost, 1, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OverrideHost, 1, |setup| {
         setup.settings.push(CHOICES.to_owned());
         setup.manifests.endpoints = engines.iter().map(EchoEngine::address).collect();
     });
@@ -86,7 +86,7 @@ async fn dead_endpoint_in_the_fallback_list_is_skipped() {
 
 #[tokio::test]
 async fn destination_header_has_no_fallbacks_by_default() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OverrideHost).await;
+    let bench = TestBench::start(EnvoyClusterKind::OverrideHost).await;
     let answer = bench.ask(chat("one")).await;
     let seen = bench.assert_served(&answer, "one");
     assert!(!seen.header("x-gateway-destination-endpoint").contains(','));

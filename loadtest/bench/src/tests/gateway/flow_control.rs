@@ -8,7 +8,7 @@ use loadtest_testbed::{Metrics, Port, eventually};
 use serde_json::json;
 
 use crate::gateway::{Client, CompleteResponse, EchoEngine, EnvoyClusterKind};
-use crate::tests::gateway::bench::{EnvoyFixture, chat, echoes, gateway_by_load, testbed};
+use crate::tests::gateway::bench::{TestBench, chat, echoes, gateway_by_load, testbed};
 
 async fn saturated() -> Vec<EchoEngine> {
     let engines = echoes(&["127.0.0.1:0"]).await;
@@ -44,7 +44,7 @@ async fn waits(
 
 #[tokio::test]
 async fn flow_control_queues_requests_behind_envoy() {
-    let bench = EnvoyFixture::before(saturated().await, EnvoyClusterKind::OriginalDst, |setup| {
+    let bench = TestBench::before(saturated().await, EnvoyClusterKind::OriginalDst, |setup| {
         let queue = "epp.flow_control.enabled=true";
         setup.settings.push(queue.to_owned());
     });

@@ -12,7 +12,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::gateway::{Client, CompleteResponse, EnvoyClusterKind, PickingMode, post, start_index};
 use crate::tests::gateway::bench::{
-    CHAT, EnvoyFixture, HOST, addresses, chat, echoes, marked, programs, with_header,
+    CHAT, HOST, TestBench, addresses, chat, echoes, marked, programs, with_header,
 };
 
 const READINESS: [&str; 4] = [
@@ -34,7 +34,7 @@ async fn health_of(picker: &Server, service: &str) -> anyhow::Result<String> {
 
 #[tokio::test]
 async fn health_check_serves_the_service_names_that_gateways_use() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let picker = &bench.gateway.picker;
     for name in READINESS.into_iter().chain(["liveness"]) {
         let health = health_of(picker, name).await.unwrap();
@@ -65,7 +65,7 @@ fn certificate(folder: &Path) {
 async fn picker_serves_the_configured_certificate() {
     let folder = tempfile::tempdir().unwrap();
     certificate(folder.path());
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.certificates = Some(folder.path().to_owned());
     });
     let bench = bench.await;
@@ -75,7 +75,7 @@ async fn picker_serves_the_configured_certificate() {
 
 #[tokio::test]
 async fn picker_finishes_open_streams_after_sigterm() {
-    let mut bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
+    let mut bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
     let body = json!({"model": "m", "stream": true, "messages": []});
     let request = marked(post(HOST, CHAT, &body), "drain");
     let request = with_header(request, "x-echo", "sse=2");
@@ -108,7 +108,7 @@ async fn picker_finishes_open_streams_after_sigterm() {
 async fn frozen_scorer_blocks_no_request_and_is_used_again_after_thawing() {
     let index = start_index(programs(), "m").await.unwrap();
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0"]).await;
-    let bench = EnvoyFixture::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
+    let bench = TestBench::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
         setup.manifests.mode = PickingMode::Tracking;
         setup.scorers = vec![index.address(Port::Grpc)];
     });
@@ -140,7 +140,7 @@ async fn frozen_scorer_blocks_no_request_and_is_used_again_after_thawing() {
 /// used again as soon as it is back.
 #[tokio::test]
 async fn a_picker_that_comes_back_is_used_again() {
-    let mut bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
+    let mut bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
     assert_eq!(bench.ask(chat("before")).await.status, 200);
 
     bench.gateway.picker.kill().await.unwrap();

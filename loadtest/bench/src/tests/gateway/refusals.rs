@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::gateway::{
     CompleteResponse, EnvoyClusterKind, GatewaySetup, InferenceModelManifest, post,
 };
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, said};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, chat, marked, said};
 use crate::tests::gateway::requests::whole;
 
 const SECRET: &str = "my-secret-prompt";
@@ -26,7 +26,7 @@ fn assert_refused(answer: &CompleteResponse, status: u16) {
 
 #[tokio::test]
 async fn malformed_bodies_get_400_and_are_not_logged() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let deep = "[".repeat(100_000);
     let bodies = [
         format!("{{\"model\": \"m\", \"messages\": \"{SECRET}\""),
@@ -63,7 +63,7 @@ async fn malformed_bodies_get_400_and_are_not_logged() {
 
 #[tokio::test]
 async fn a_body_beyond_the_limit_is_413() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let body = said(&"x".repeat(17 << 20)).to_string();
     let answer = bench.ask(chat("long").map(|_| whole(body))).await;
     assert_refused(&answer, 413);
@@ -72,7 +72,7 @@ async fn a_body_beyond_the_limit_is_413() {
 
 #[tokio::test]
 async fn without_endpoints_the_answer_is_503() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.manifests.endpoints.clear();
     });
     let bench = bench.await;
@@ -94,7 +94,7 @@ fn two_models(setup: &mut GatewaySetup) {
 
 #[tokio::test]
 async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pass() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 2, two_models).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 2, two_models).await;
     let sheddable = || {
         let body = json!({"model": "batch", "messages": []});
         marked(post(HOST, CHAT, &body), "sheddable")
@@ -126,7 +126,7 @@ async fn when_all_are_saturated_sheddable_requests_are_429_and_critical_ones_pas
 
 #[tokio::test]
 async fn envoy_access_log_has_the_reason_of_a_refusal() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let request = chat("why").map(|_| whole("no json"));
     assert_eq!(bench.ask(request).await.status, 400);
     let line = bench.gateway.accessed("why").await.unwrap();

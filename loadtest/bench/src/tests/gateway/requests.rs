@@ -10,12 +10,12 @@ use crate::gateway::{
     Body, CompleteResponse, EnvoyClusterKind, PickingMode, RequestBodySender, get, post,
 };
 use crate::tests::gateway::bench::{
-    CHAT, EnvoyFixture, HOST, chat, echoes, marked, said, with_header,
+    CHAT, HOST, TestBench, chat, echoes, marked, said, with_header,
 };
 
 #[tokio::test]
 async fn a_post_goes_where_the_picker_says_by_header() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let answer = bench.ask(chat("post")).await;
     let seen = bench.assert_served(&answer, "post");
     assert_eq!(seen.body, said("hello").to_string());
@@ -25,7 +25,7 @@ async fn a_post_goes_where_the_picker_says_by_header() {
 
 #[tokio::test]
 async fn a_post_goes_where_the_picker_says_by_metadata() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OverrideHost).await;
+    let bench = TestBench::start(EnvoyClusterKind::OverrideHost).await;
     let answer = bench.ask(chat("post")).await;
     let seen = bench.assert_served(&answer, "post");
     assert_eq!(seen.body, said("hello").to_string());
@@ -38,7 +38,7 @@ async fn a_post_goes_where_the_picker_says_by_metadata() {
 
 #[tokio::test]
 async fn a_get_goes_to_a_ready_endpoint() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let request = marked(get(HOST, "/v1/models?x=1"), "get");
     let answer = bench.ask(request).await;
     let seen = bench.assert_served(&answer, "get");
@@ -48,7 +48,7 @@ async fn a_get_goes_to_a_ready_endpoint() {
 
 #[tokio::test]
 async fn a_post_without_a_body_goes_to_a_ready_endpoint() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let mut request = get(HOST, "/v1/load_lora_adapter");
     *request.method_mut() = Method::POST;
     let request = with_header(marked(request, "empty"), "content-length", "0");
@@ -77,7 +77,7 @@ fn with_trailers(test: &'static str, parts: Vec<String>) -> Request<Body> {
 
 #[tokio::test]
 async fn trailers_end_the_body_and_arrive() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let body = said("with trailers").to_string();
     let (first, second) = body.split_at(20);
     let parts = vec![first.to_owned(), second.to_owned()];
@@ -94,7 +94,7 @@ pub(crate) fn large(mebibytes: usize) -> String {
 }
 
 async fn a_large_body_arrives_whole(mebibytes: usize) {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let body = large(mebibytes);
     let request = chat("large").map(|_| whole(body.clone()));
     let answer = bench.ask(request).await;
@@ -126,7 +126,7 @@ async fn body_of_eight_megabytes_arrives_whole() {
 
 #[tokio::test]
 async fn concurrent_large_bodies_arrive_whole_over_http2() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let body = large(1) + &" ".repeat(500_000);
     let stream = TcpStream::connect(bench.gateway.envoy.inference).await;
     let io = TokioIo::new(stream.unwrap());
@@ -158,7 +158,7 @@ async fn endpoints_may_have_ipv6_addresses() {
         EnvoyClusterKind::OverrideHost,
     ] {
         let engines = echoes(&["[::1]:0", "[::1]:0"]).await;
-        let bench = EnvoyFixture::before(engines, pool, |_| {}).await;
+        let bench = TestBench::before(engines, pool, |_| {}).await;
         let answer = bench.ask(chat("ipv6")).await;
         let seen = bench.assert_served(&answer, "ipv6");
         let told = seen.header("x-gateway-destination-endpoint");
@@ -168,7 +168,7 @@ async fn endpoints_may_have_ipv6_addresses() {
 
 #[tokio::test]
 async fn a_request_without_an_id_gets_one_and_the_clients_own_is_kept() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.makes_request_ids = false;
     });
     let bench = bench.await;
@@ -187,7 +187,7 @@ async fn a_request_without_an_id_gets_one_and_the_clients_own_is_kept() {
 
 #[tokio::test]
 async fn picker_logs_the_request_id_that_envoy_generates() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let answer = bench.ask(chat("id")).await;
     let seen = bench.assert_served(&answer, "id");
     let handled = bench.gateway.handled(seen.header("x-request-id")).await;
@@ -196,7 +196,7 @@ async fn picker_logs_the_request_id_that_envoy_generates() {
 
 #[tokio::test]
 async fn a_client_cannot_choose_the_endpoint() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let outside = echoes(&["127.0.0.1:0"]).await;
     let elsewhere = outside[0].address().to_string();
     let request = with_header(chat("chosen"), "x-gateway-destination-endpoint", &elsewhere);
@@ -207,7 +207,7 @@ async fn a_client_cannot_choose_the_endpoint() {
 
 #[tokio::test]
 async fn control_headers_do_not_reach_the_engine() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |setup| {
         setup.manifests.mode = PickingMode::Load;
     });
     let bench = bench.await;

@@ -10,7 +10,7 @@ use loadtest_testbed::eventually;
 use serde_json::json;
 
 use crate::gateway::{Client, CompleteResponse, EnvoyClusterKind, post};
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, with_header};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, chat, marked, with_header};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ async fn next(response: &mut Response<Incoming>) -> String {
 
 /// Events are allowed one by one: a part that is held back anywhere hangs.
 async fn every_part_passes_at_once(pool: EnvoyClusterKind, test: &'static str) {
-    let bench = EnvoyFixture::start(pool).await;
+    let bench = TestBench::start(pool).await;
     let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
@@ -75,7 +75,7 @@ async fn sse_events_pass_unbuffered_with_override_host() {
 
 #[tokio::test]
 async fn the_response_keeps_its_headers_and_trailers() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let request = with_header(chat("trailers"), "x-echo", "trailers");
     let request = with_header(request, "te", "trailers");
     let answer = bench.ask(request).await;
@@ -88,7 +88,7 @@ async fn the_response_keeps_its_headers_and_trailers() {
 
 #[tokio::test]
 async fn client_disconnect_is_noticed_by_engine_and_picker() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     let mut client = Client::connect(bench.gateway.envoy.inference)
         .await
         .unwrap();
@@ -110,7 +110,7 @@ async fn client_disconnect_is_noticed_by_engine_and_picker() {
 
 #[tokio::test]
 async fn engine_failure_in_mid_response_aborts_only_that_stream() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, |_| {}).await;
     let engine = &bench.engines[0];
     let envoy = bench.gateway.envoy.inference;
     let mut other = Client::connect(envoy).await.unwrap();
@@ -142,7 +142,7 @@ async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
         EnvoyClusterKind::OriginalDst,
         EnvoyClusterKind::OverrideHost,
     ] {
-        let bench = EnvoyFixture::start(pool).await;
+        let bench = TestBench::start(pool).await;
         let answer = bench.ask(chat("served")).await;
         let seen = bench.assert_served(&answer, "served");
         let id = seen.header("x-request-id");
@@ -157,7 +157,7 @@ async fn picker_logs_the_serving_endpoint_status_and_cached_tokens() {
 /// Gateways may keep the response, or its body, to themselves.
 #[tokio::test]
 async fn responses_pass_when_envoy_does_not_send_them_to_the_picker() {
-    let bench = EnvoyFixture::start(EnvoyClusterKind::OriginalDst).await;
+    let bench = TestBench::start(EnvoyClusterKind::OriginalDst).await;
     for (host, test) in [("headers.test", "headers"), ("requests.test", "requests")] {
         let body = json!({"model": "m", "messages": []});
         let answer = bench.ask(marked(post(host, CHAT, &body), test)).await;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::gateway::{EnvoyClusterKind, GatewaySetup, InferenceModelManifest, post};
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, marked};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, marked};
 
 const MODELS: [InferenceModelManifest; 3] = [
     InferenceModelManifest {
@@ -36,7 +36,7 @@ fn body(model: &str) -> String {
 }
 
 async fn rewritten(pool: EnvoyClusterKind, host: &'static str) {
-    let bench = EnvoyFixture::with(pool, 1, with_models).await;
+    let bench = TestBench::with(pool, 1, with_models).await;
     for model in &MODELS {
         let request = post(host, CHAT, &Value::Null);
         let sent = body(model.name);
@@ -77,7 +77,7 @@ async fn model_rewrite_updates_a_content_length_that_envoy_keeps() {
 
 #[tokio::test]
 async fn model_rewrite_keeps_content_lengths_right_on_a_reused_connection() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 1, with_models).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 1, with_models).await;
     let address = bench.gateway.envoy.inference;
     let mut client = crate::gateway::Client::connect(address).await.unwrap();
 

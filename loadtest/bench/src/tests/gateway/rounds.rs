@@ -10,9 +10,7 @@ use crate::gateway::{
     EnvoyClusterKind, EnvoyWithPicker, Fleet, GatewaySetup, Manifests, PickingMode, post,
     start_index,
 };
-use crate::tests::gateway::bench::{
-    CHAT, EnvoyFixture, HOST, echoes, marked, programs, with_header,
-};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, echoes, marked, programs, with_header};
 
 pub(crate) const MODEL: &str = "Qwen3-32B";
 
@@ -21,7 +19,7 @@ pub(crate) async fn index() -> Server {
 }
 
 /// Sends one round; which engine answered, and the picker's line.
-async fn round(bench: &EnvoyFixture, body: &Value, id: &str) -> (String, Value) {
+async fn round(bench: &TestBench, body: &Value, id: &str) -> (String, Value) {
     let request = marked(post(HOST, CHAT, body), "round");
     let request = with_header(request, "x-request-id", id);
     let answer = bench.ask(request).await;
@@ -34,7 +32,7 @@ async fn round(bench: &EnvoyFixture, body: &Value, id: &str) -> (String, Value) 
 async fn estimation_mode_routes_the_second_turn_to_the_engine_of_the_first() {
     let index = index().await;
     let engines = echoes(&["127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"]).await;
-    let bench = EnvoyFixture::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
+    let bench = TestBench::before(engines, EnvoyClusterKind::OriginalDst, |setup| {
         setup.manifests.mode = PickingMode::Estimation;
         setup.scorers = vec![index.address(Port::Grpc)];
     });
@@ -114,7 +112,7 @@ async fn tracked(gateway: &EnvoyWithPicker, body: &Value, id: &str) -> TrackedRo
 }
 
 /// Returns when so many routes have been recorded.
-async fn recorded(bench: &EnvoyFixture, routes: u32) {
+async fn recorded(bench: &TestBench, routes: u32) {
     let recorded = async || {
         let metrics = bench.gateway.picker.metrics().await?;
         let records = metrics.sum("kvatlas_epp_routes_recorded_total", &[]);

@@ -3,12 +3,12 @@
 use loadtest_testbed::eventually;
 use serde_json::json;
 
-use crate::gateway::{Client, FrontEnd, FrontEndWithEngines, post};
+use crate::gateway::{Client, FrontEnd, Stack, post};
 use crate::tests::gateway::bench::{CHAT, HOST, programs};
 
 #[tokio::test]
 async fn savings_report_blames_a_changed_system_prompt_only_within_one_cache_salt() {
-    let stack = FrontEndWithEngines::start(programs(), FrontEnd::Gateway, 1, |_| ())
+    let stack = Stack::start(programs(), FrontEnd::Gateway, 1, |_| ())
         .await
         .unwrap();
     let rules: String = (0..200)

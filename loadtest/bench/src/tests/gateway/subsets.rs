@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use http::Method;
 
 use crate::gateway::{EnvoyClusterKind, get, post};
-use crate::tests::gateway::bench::{CHAT, EnvoyFixture, HOST, chat, marked, said, with_header};
+use crate::tests::gateway::bench::{CHAT, HOST, TestBench, chat, marked, said, with_header};
 
 const TRIES: usize = 12;
 
 /// Who answers when this is hinted at as text.
-async fn hinted(bench: &EnvoyFixture, hint: &str) -> BTreeSet<String> {
+async fn hinted(bench: &TestBench, hint: &str) -> BTreeSet<String> {
     let mut served = BTreeSet::new();
     for _ in 0..TRIES {
         let request = with_header(chat("hinted"), "x-test-subset", hint);
@@ -23,7 +23,7 @@ async fn hinted(bench: &EnvoyFixture, hint: &str) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn subset_hint_as_text_restricts_routing() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 3, |_| {}).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 3, |_| {}).await;
     let [_, second, third] = bench.addresses()[..] else {
         unreachable!("three engines")
     };
@@ -35,7 +35,7 @@ async fn subset_hint_as_text_restricts_routing() {
 
 #[tokio::test]
 async fn a_subset_without_a_port_means_every_port() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 2, |_| {}).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 2, |_| {}).await;
     let both = hinted(&bench, "127.0.0.1").await;
     assert!(!both.is_empty());
     let request = with_header(chat("port"), "x-test-subset", "127.0.0.2");
@@ -44,7 +44,7 @@ async fn a_subset_without_a_port_means_every_port() {
 
 #[tokio::test]
 async fn subset_hint_as_a_list_restricts_routing() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OverrideHost, 3, |setup| {
+    let bench = TestBench::with(EnvoyClusterKind::OverrideHost, 3, |setup| {
         setup.subset = setup.manifests.endpoints[1..2].to_vec();
     });
     let bench = bench.await;
@@ -59,7 +59,7 @@ async fn subset_hint_as_a_list_restricts_routing() {
 
 #[tokio::test]
 async fn subset_hint_restricts_requests_without_a_body() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OriginalDst, 3, |_| {}).await;
+    let bench = TestBench::with(EnvoyClusterKind::OriginalDst, 3, |_| {}).await;
     let third = bench.addresses()[2].to_string();
 
     for _ in 0..TRIES {
@@ -74,7 +74,7 @@ async fn subset_hint_restricts_requests_without_a_body() {
 
 #[tokio::test]
 async fn subset_hint_without_a_known_endpoint_gets_503() {
-    let bench = EnvoyFixture::with(EnvoyClusterKind::OverrideHost, 2, |_| {}).await;
+    let bench = TestBench::with(EnvoyClusterKind::OverrideHost, 2, |_| {}).await;
     let nobody = [
         post("nobody.test", CHAT, &said("list")),
         get("nobody.test", "/v1/models"),

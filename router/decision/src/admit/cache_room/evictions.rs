@@ -17,13 +17,13 @@ use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 const UPDATES_MAX: usize = 1_024;
 
 #[derive(Clone)]
-pub(in crate::admit) struct EvictedContextsTopic {
+pub(in crate::admit) struct EvictionsTopic {
     in_flight: Arc<InFlightTracker>,
     /// What the other pickers have yet to learn.
     updates: Arc<Mutex<Vec<EvictionNews>>>,
 }
 
-impl EvictedContextsTopic {
+impl EvictionsTopic {
     pub(in crate::admit) fn new(in_flight: Arc<InFlightTracker>) -> Self {
         Self {
             in_flight,
@@ -55,7 +55,7 @@ impl EvictedContextsTopic {
     }
 }
 
-impl LiveViewTopic for EvictedContextsTopic {
+impl LiveViewTopic for EvictionsTopic {
     fn write_changes(&mut self, update: &mut PickerNews) -> Result<(), ChangesLost> {
         update.evictions = std::mem::take(&mut self.updates.lock());
         Ok(())

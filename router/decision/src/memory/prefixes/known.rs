@@ -32,16 +32,16 @@ const EVICTIONS_MAX: usize = 16;
 struct AddedPrefixHashes {
     /// A hash that has been confirmed again since then is queued anew, instead of being evicted.
     queued_at: Instant,
-    /// By [`SentPrefixTable::key`].
+    /// By [`KnownPrefixes::key`].
     endpoint: u64,
     hashes: Box<[u64]>,
 }
 
 #[derive(Default)]
-pub(super) struct SentPrefixTable {
+pub(super) struct KnownPrefixes {
     /// By the hash of a prefix or of a conversation.
     pub(super) recipients: HashMap<u64, Recipients>,
-    /// By [`SentPrefixTable::key`]: the engine, and the time of its last request.
+    /// By [`KnownPrefixes::key`]: the engine, and the time of its last request.
     pub(super) placements: HashMap<u64, (EngineId, Instant)>,
     /// Until when an engine's speculative routes are distrusted.
     pub(super) refusals: HashMap<EngineId, Instant>,
@@ -50,7 +50,7 @@ pub(super) struct SentPrefixTable {
     pub(super) confirmed_hashes: usize,
 }
 
-impl SentPrefixTable {
+impl KnownPrefixes {
     /// A short name for a placement.
     pub(super) fn key(&self, placement: Placement) -> u64 {
         self.placements.hasher().hash_one(placement)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
-use router_monitor::PendingPrefillDecodeAttempts;
+use router_monitor::PairWait;
 use router_openai::TransferBodyBuilder;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -30,7 +30,7 @@ impl RetryingRequestSender<'_> {
         let path = &current.path;
         let decode_attempt = self.routed.observer.take_attempt();
         let decode_attempt = decode_attempt.unwrap_or_else(|| path.engine.attempt(None));
-        let mut wait = PendingPrefillDecodeAttempts::new(prefill.attempt(), decode_attempt);
+        let mut wait = PairWait::new(prefill.attempt(), decode_attempt);
 
         let rank = self
             .changes
@@ -100,11 +100,7 @@ impl RetryingRequestSender<'_> {
     }
 
     /// Completes when one of the two is down, or when the request has timed out and can go elsewhere.
-    async fn until_pair_is_lost(
-        &self,
-        path: &EnginePath,
-        wait: &mut PendingPrefillDecodeAttempts,
-    ) -> PathSide {
+    async fn until_pair_is_lost(&self, path: &EnginePath, wait: &mut PairWait) -> PathSide {
         // A connection that does not open must say so itself, because then the attempt does not count.
         sleep(self.gateway.settings.connect_timeout).await;
 

@@ -1,6 +1,6 @@
 //! What earlier requests and the engines' own reports change about the choice of a pair.
 
-use common_engine::EngineReportedConfig;
+use common_engine::EngineIdentity;
 
 use super::*;
 
@@ -53,10 +53,10 @@ async fn a_decode_engine_gets_a_prefill_engine_of_its_version() {
         let snapshot = apart.gateway.engines.current();
         for engine in snapshot.all() {
             let is_new = *engine == snapshot.prefill[same] || *engine == snapshot.engines[0];
-            engine.identified(EngineReportedConfig {
+            engine.identified(EngineIdentity {
                 kind: Vllm,
                 version: Some(if is_new { "0.35.0" } else { "0.34.0" }.to_owned()),
-                ..EngineReportedConfig::default()
+                ..EngineIdentity::default()
             });
         }
 

@@ -9,14 +9,14 @@ const PREDICTIONS: &str = "predictions";
 const TOKEN_ID_ROWS: &str = "output_token_ids_logprobs";
 
 /// In the order of the request's prompts.
-pub(super) struct PromptMetaInfos(Vec<PromptMetaInfo>);
+pub(super) struct GeneratePrompts(Vec<PromptMetaInfo>);
 
 struct PromptMetaInfo {
     members: Vec<(String, String)>,
     first_token_id_row: Option<String>,
 }
 
-impl PromptMetaInfos {
+impl GeneratePrompts {
     pub(super) fn read(answer: &str) -> Option<Self> {
         let object = RawObject::parse(answer);
         let predictions = object.as_ref().and_then(|object| object.get(PREDICTIONS));

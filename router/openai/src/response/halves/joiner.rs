@@ -16,7 +16,7 @@ pub(super) const HELD_BYTES_MAX: usize = 32 << 20;
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Writes a [`PrefillResponseFields`] into the decode engine's answer.
-pub struct PrefillDecodeMerger {
+pub struct Joiner {
     half: Box<PrefillResponseFields>,
     is_stream: bool,
     unread: Bytes,
@@ -31,7 +31,7 @@ pub struct PrefillDecodeMerger {
 #[error("the response is too long to add the prompt's log probabilities to it")]
 pub struct TooLongToJoin;
 
-impl PrefillDecodeMerger {
+impl Joiner {
     /// `None` if the body is compressed. `header` gives a header of the response by its name.
     pub fn for_response<'h>(
         half: Box<PrefillResponseFields>,

@@ -19,10 +19,9 @@ async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<Prefil
     PrefillResponseFields::read(&request, prefill.to_owned().into()).await
 }
 
-async fn joiner(request: (ApiPath, &str), prefill: &str, kind: &str) -> PrefillDecodeMerger {
+async fn joiner(request: (ApiPath, &str), prefill: &str, kind: &str) -> Joiner {
     let half = half(request, prefill).await.unwrap();
-    PrefillDecodeMerger::for_response(half, |name| (name == "content-type").then_some(kind))
-        .unwrap()
+    Joiner::for_response(half, |name| (name == "content-type").then_some(kind)).unwrap()
 }
 
 /// The client's answer, which must not depend on how the decode engine's is cut.

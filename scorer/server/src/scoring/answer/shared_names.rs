@@ -104,9 +104,9 @@ fn worst(same: &[ScoredEndpoint], listed: usize) -> Option<ScoredEndpoint> {
 /// Addresses that occur in several clusters. Replies that name endpoints by address add the cluster
 /// to these, so that two engines do not appear as one.
 #[derive(Debug, Default)]
-pub(crate) struct AddressesInSeveralClusters(BTreeSet<String>);
+pub(crate) struct SharedAddresses(BTreeSet<String>);
 
-impl AddressesInSeveralClusters {
+impl SharedAddresses {
     pub(crate) fn among<'a>(
         directories: &DirectoryReadGuards<'_>,
         endpoints: impl Iterator<Item = &'a Endpoint>,

@@ -8,8 +8,8 @@ use proto_model::{Medium, Publisher};
 use scorer_index::IndexLimits;
 use scorer_prompt::{LibrarySettings, ModelLibrary, RequestLimits, UnlistedModelPolicy};
 use scorer_server::{
-    FollowSettings, ModelCatalog, PromptScorer, PromptTokenizers, Replicas, Rpc, Scorer,
-    ScorerMetrics, ScorerSettings, Weights,
+    FollowSettings, ModelCatalog, PromptTokenizers, Replicas, Rpc, Scorer, ScorerMetrics,
+    ScorerSettings, Scoring, Weights,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +49,7 @@ impl Several {
         }));
         let prompts = PromptTokenizers::new(library, RequestLimits::default());
         let catalog = Arc::new(ModelCatalog::default());
-        let scoring = PromptScorer::new(replicas.clone(), catalog, prompts, Weights::default());
+        let scoring = Scoring::new(replicas.clone(), catalog, prompts, Weights::default());
         Self {
             worlds: [World::new().await, World::new().await],
             scorer: Scorer::new(scoring, ScorerSettings::default(), ScorerMetrics::default()),

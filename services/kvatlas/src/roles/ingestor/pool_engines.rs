@@ -8,7 +8,8 @@ use std::time::Duration;
 use common_engine::EngineDescription;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use indexer_ingest::{
-    EngineCondition, EngineOutage, EventSocketAvailability, IngestorHandle, PoolEngine, RankSockets,
+    EngineCondition, EngineOutage, EventSocketAvailability, IngestorMonitor, PoolEngine,
+    RankSockets,
 };
 use router_discovery::PoolControl;
 use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
@@ -27,7 +28,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// Opens the pool for an ingestor without a picker, and follows its engines.
 pub(super) async fn follow_pool(
     mut config: Config,
-    monitor: IngestorHandle,
+    monitor: IngestorMonitor,
     overview: Arc<Overview>,
     reloads: ReloadedConfigReceiver,
 ) {
@@ -111,7 +112,7 @@ async fn follow_endpoints(control: &PoolControl, mut reloads: ReloadedConfigRece
 }
 
 /// Never returns.
-pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: IngestorHandle) {
+pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: IngestorMonitor) {
     let mut descriptions = engines.descriptions();
     let mut followed = None;
 

@@ -15,7 +15,7 @@ use axum::routing::post;
 use common_server::access::Caller;
 use common_server::guard::catch_panics;
 use common_server::long_waits::LongWaitLimiter;
-use common_server::telemetry::RequestTracingLayer;
+use common_server::telemetry::TraceContextLayer;
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, FailureKind, limits, v1};
@@ -38,7 +38,7 @@ pub(super) fn routes(service: PickService) -> Router {
     let reports_limit = GlobalConcurrencyLimitLayer::new(PickService::CALLS_MAX);
 
     let layers = ServiceBuilder::new()
-        .layer(RequestTracingLayer)
+        .layer(TraceContextLayer)
         .layer(DefaultBodyLimit::max(limits::MESSAGE_BYTES))
         .layer(catch_panics(|| {
             let message = "answering failed by a fault of the picker; its log says where";

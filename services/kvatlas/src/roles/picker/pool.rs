@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use common_engine::{Descriptions, EngineApiKey};
-use indexer_ingest::IngestorHandle;
+use indexer_ingest::IngestorMonitor;
 use router_decision::PickerSettings;
 use router_discovery::{
     DeletionCosts, Departure, Discovery, EndpointLists, PoolControl, PoolView, SystemResolver,
@@ -38,7 +38,7 @@ pub(crate) struct Pool {
     /// Adds, drains and removes endpoints.
     pub(crate) control: PoolControl,
     /// The ingestor of this process, if it has one.
-    pub(crate) ingestor: Option<IngestorHandle>,
+    pub(crate) ingestor: Option<IngestorMonitor>,
     /// Where the prompts of its endpoints are saved, if the index does not outlive the process.
     pub(crate) prompts_file: Option<PathBuf>,
 }

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::http::Method;
 use axum::middleware::{from_fn_with_state, map_response};
 use common_server::access::{
-    AccountOfToken, AllowedClients, OperatorOnlyCalls, RequestOriginCheck, Right, TokenReviewCache,
+    AccountOfToken, AllowedClients, OperatorOnlyCalls, OriginCheck, Right, TokenReviewCache,
 };
 use common_server::config::ListenAddress;
 use common_server::diagnosis::with_causes;
@@ -94,7 +94,7 @@ pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
         paths: &DRAIN_CALLS,
         networks: config.epp.operator_networks.as_slice().into(),
     });
-    Ok(clients.within(RequestOriginCheck {
+    Ok(clients.within(OriginCheck {
         needed: needed_right,
         is_private: config.access.is_private(),
     }))

@@ -54,7 +54,7 @@ const PROBING_MAX: Duration = Duration::from_secs(5);
 /// All processes find a scorer in DNS within this time after it has become ready.
 const FOUND_WITHIN: Duration = Duration::from_secs(60);
 
-pub(super) struct EngineDescriptionCatchUp {
+pub(super) struct CatchUp {
     pub(super) scorer: Arc<Scorer>,
     pub(super) engines: Arc<EngineListReceiver>,
     /// Of `epp.scorers`, which may include this scorer.
@@ -63,7 +63,7 @@ pub(super) struct EngineDescriptionCatchUp {
     pub(super) readiness: Readiness,
 }
 
-impl EngineDescriptionCatchUp {
+impl CatchUp {
     /// Never returns, because a dropped gate is not ready.
     pub(super) async fn run(self) {
         self.gate

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use indexer_ingest::{FindingKind, FindingText, IngestorHandle};
+use indexer_ingest::{FindingKind, FindingText, IngestorMonitor};
 use ipnet::IpNet;
 use router_discovery::{AnnouncedEngines, ConnectedEventPublisher, PoolControl};
 use tokio_util::sync::CancellationToken;
@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`. The announced engines are remembered in `file`.
 pub(super) async fn follow(
-    ingestor: IngestorHandle,
+    ingestor: IngestorMonitor,
     pool: PoolControl,
     trusted: Vec<IpNet>,
     file: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub(super) async fn follow(
     }
 }
 
-async fn announcements(ingestor: &IngestorHandle) -> Vec<ConnectedEventPublisher> {
+async fn announcements(ingestor: &IngestorMonitor) -> Vec<ConnectedEventPublisher> {
     ingestor
         .publishers()
         .await

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::Statuses;
 use crate::gateway::Client;
-use crate::gateway::command::world::{EchoDeployment, MODEL, raw, said, text};
+use crate::gateway::command::world::{EchoWorld, MODEL, raw, said, text};
 
 pub(crate) struct Case {
     pub(crate) name: &'static str,
@@ -85,7 +85,7 @@ pub(crate) fn all() -> Vec<Case> {
 
 impl Case {
     /// Sends the body several times concurrently.
-    pub(crate) async fn send(&self, world: &EchoDeployment) -> Result<Statuses> {
+    pub(crate) async fn send(&self, world: &EchoWorld) -> Result<Statuses> {
         let address = world.gateway.envoy.inference;
         let mut asking = JoinSet::new();
         let times = if self.body.len() > 1 << 20 { 4 } else { 8 };

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{BOUND, Statuses};
-use crate::gateway::command::world::{CHAT, EchoDeployment, raw, said, stepper, text};
+use crate::gateway::command::world::{CHAT, EchoWorld, raw, said, stepper, text};
 use crate::gateway::{Client, RequestBodySender, with_header};
 
 /// Concurrent requests of [`aborted`].
@@ -88,7 +88,7 @@ pub(crate) async fn half_closed(address: SocketAddr, count: usize) -> Result<Sta
 }
 
 /// The engine sends two events and cuts its connection.
-pub(crate) async fn dying(world: &EchoDeployment, count: usize) -> Result<Statuses> {
+pub(crate) async fn dying(world: &EchoWorld, count: usize) -> Result<Statuses> {
     let mut statuses = Statuses::new();
     for number in 0..count {
         let test = format!("dying-{number}");

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::gateway::command::world::{EchoDeployment, raw, said, stepper};
+use crate::gateway::command::world::{EchoWorld, raw, said, stepper};
 use crate::gateway::{Client, with_header};
 
 const EVENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ pub(crate) struct BackgroundStreams {
 }
 
 impl BackgroundStreams {
-    pub(crate) async fn start(world: &EchoDeployment, count: usize) -> Result<Self> {
+    pub(crate) async fn start(world: &EchoWorld, count: usize) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let mut reading = JoinSet::new();
         for number in 0..count {

@@ -21,7 +21,7 @@ use tonic::Streaming;
 
 use super::traffic::ServedCompletion;
 use crate::gateway::lock;
-use crate::quantiles::SortedSamples;
+use crate::quantiles::Quantiles;
 
 const HEARTBEAT: Duration = Duration::from_millis(250);
 
@@ -69,14 +69,14 @@ impl UpdateListener {
 
     /// Seconds from a client's sending to the news. They include the gateway's whole decision. Requests
     /// are recognised by their lengths, which without a trace repeat only after a hundred others.
-    pub(super) fn delays(&self, served: &[ServedCompletion]) -> SortedSamples {
+    pub(super) fn delays(&self, served: &[ServedCompletion]) -> Quantiles {
         let heard = lock(&self.heard);
         let delay = |request: &ServedCompletion| {
             let times = heard.get(&request.prompt_tokens)?;
             let heard_at = times.get(times.partition_point(|time| *time < request.sent_at))?;
             Some((*heard_at - request.sent_at).as_secs_f64())
         };
-        SortedSamples::of(served.iter().filter_map(delay).collect())
+        Quantiles::of(served.iter().filter_map(delay).collect())
     }
 }
 

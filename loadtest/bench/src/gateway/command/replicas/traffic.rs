@@ -23,7 +23,7 @@ const WARM_UP: f64 = 0.15;
 /// Ids that every tokenizer has.
 const TOKEN_IDS: std::ops::Range<u32> = 10..250;
 
-pub(super) struct RequestSchedule {
+pub(super) struct Traffic {
     block_tokens: u32,
     requests: Vec<PlannedRequest>,
 }
@@ -47,7 +47,7 @@ pub(super) struct ServedCompletion {
 
 type IdleClients = Arc<Mutex<Vec<Client>>>;
 
-impl RequestSchedule {
+impl Traffic {
     pub(super) fn new(args: &Args, seed: u64) -> Result<Self> {
         ensure!(args.load > 0.0, "load is {}; give more than 0", args.load);
         let mut random = SmallRng::seed_from_u64(seed);
