@@ -10,12 +10,12 @@
 //!
 //! The drop-in files `FILE.d/*.clients` add to that list.
 
-mod boundary;
 mod caller;
 mod clients;
 mod jwt;
 mod layer;
 mod operators;
+mod origin;
 mod refusals;
 mod reviews;
 mod revocable;
@@ -30,8 +30,6 @@ use axum::http::{Method, Request, StatusCode, Uri};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
-pub(crate) use self::boundary::is_local;
-pub use self::boundary::{OriginCheck, is_from_other_site, is_loopback};
 pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
@@ -40,6 +38,8 @@ use self::jwt::JwtClaims;
 pub use self::jwt::service_account_of;
 pub use self::layer::AccessControlService;
 pub use self::operators::{OperatorOnlyCalls, check_operator};
+pub(crate) use self::origin::is_local;
+pub use self::origin::{OriginCheck, is_from_other_site, is_loopback};
 use self::refusals::Refusal;
 pub use self::refusals::register;
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
@@ -155,7 +155,7 @@ impl Denied {
 #[derive(Clone, Default)]
 pub struct AllowedClients {
     list: Option<Arc<ClientAuthenticator>>,
-    boundary: Option<OriginCheck>,
+    origin_check: Option<OriginCheck>,
     operator_calls: Option<OperatorOnlyCalls>,
 }
 
@@ -190,10 +190,10 @@ impl AllowedClients {
         })
     }
 
-    /// The same clients, with a boundary that is checked before their rights.
+    /// The same clients, with a check of a request's origin before that of their rights.
     #[must_use]
-    pub fn within(mut self, boundary: OriginCheck) -> Self {
-        self.boundary = Some(boundary);
+    pub fn within(mut self, origin_check: OriginCheck) -> Self {
+        self.origin_check = Some(origin_check);
         self
     }
 
@@ -206,8 +206,8 @@ impl AllowedClients {
 
     /// Makes the checks that need no list of clients. `None` if the request needs no further check.
     fn claim<B>(&self, request: &Request<B>) -> Result<Option<Arc<RequestCredentials>>, Denied> {
-        if let Some(boundary) = &self.boundary {
-            boundary.check(request)?;
+        if let Some(origin_check) = &self.origin_check {
+            origin_check.check(request)?;
         }
 
         let Some(state) = &self.list else {

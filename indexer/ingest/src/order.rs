@@ -68,9 +68,9 @@
 //! the engine's clock is sent as `Restart`, which keeps their late messages out of the next
 //! incarnation.
 
+mod confirmation;
 mod downgrade;
 mod engine;
-mod hearing;
 mod live_order;
 mod recovery;
 mod stale;
@@ -82,9 +82,9 @@ mod work;
 use proto_model::{Cursor, Incarnation, Outcome, Trust};
 
 use crate::translate::pending::PendingMessage;
+use confirmation::Confirmation;
 pub(crate) use downgrade::LeaseCrossCheckVerdict;
 use downgrade::PendingDowngrade;
-use hearing::Confirmation;
 use live_order::{LiveMessageVerdict, RecentLiveMessages};
 use recovery::ReplayRun;
 use stale::StaleSequenceDetector;
@@ -200,7 +200,7 @@ pub(crate) struct Sequencer {
     was_exact_before_absence: bool,
     stale_detector: StaleSequenceDetector,
 
-    // The lease protocol (modules `hearing`, `verification` and `downgrade`).
+    // The lease protocol (modules `confirmation`, `verification` and `downgrade`).
     confirmation: Confirmation,
     verification: Option<Verification>,
     downgrade: PendingDowngrade,

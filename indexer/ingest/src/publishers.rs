@@ -6,7 +6,7 @@ mod cursor_checks;
 mod decode_steps;
 mod idle;
 mod lease;
-mod spacing;
+mod pacer;
 mod tracked;
 
 pub(crate) use cursor_checks::PendingCursorCheck;
@@ -36,7 +36,7 @@ use crate::zmtp::MemoryReservation;
 use connections::OpenConnection;
 use decode_steps::DECODE_BATCH_INTERVAL;
 use idle::IdleEngines;
-use spacing::{BUSY_BATCH_INTERVAL, Pacer};
+use pacer::{BUSY_BATCH_INTERVAL, Pacer};
 use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
@@ -73,7 +73,7 @@ pub(crate) struct Publishers {
     /// When the first of them has waited long enough for a batch.
     due: Option<Instant>,
     last_batch_at: Instant,
-    spacing: Pacer,
+    pacer: Pacer,
     lease: LeaseKeeper,
     wants_renewal: bool,
     /// Whether the ingestor is stopping, and has read a connection to its end.
@@ -105,7 +105,7 @@ impl Publishers {
         Self {
             models: Models::new(&settings.models),
             lease: LeaseKeeper::new(id, settings.is_alone),
-            spacing: Pacer::new(share_bytes(&settings), Instant::now()),
+            pacer: Pacer::new(share_bytes(&settings), Instant::now()),
             wants_renewal: true,
             has_drained: false,
             waiting: Vec::new(),
@@ -186,10 +186,10 @@ impl Publishers {
         let has_capacity = self.held_bytes < HELD_BYTES;
         let now = Instant::now();
 
-        self.spacing.reserve(share.bytes());
+        self.pacer.reserve(share.bytes());
         if may_wait && let Some(known) = self.known.get(&publisher) {
             let previous_at = known.heard.map(|(_, heard_at)| heard_at);
-            self.spacing.note_sender(previous_at, now);
+            self.pacer.note_sender(previous_at, now);
         }
 
         self.update(&publisher, |known, context| {
@@ -267,7 +267,7 @@ impl Publishers {
     ) -> (Batch, Vec<PublisherWork>) {
         self.due = None;
         self.last_batch_at = Instant::now();
-        self.spacing.note_batch();
+        self.pacer.note_batch();
         let mut left = limits;
         let mut batch = Batch::default();
         let mut works = Vec::new();
@@ -514,7 +514,7 @@ impl Publishers {
         let held = known.sequencer.held_bytes();
         if ready == 0 {
             let released = known.shares.drain(..).map(|share| share.bytes());
-            self.spacing.release(released.sum());
+            self.pacer.release(released.sum());
         }
         self.pending_bytes = (self.pending_bytes + ready).saturating_sub(ready_before);
         self.held_bytes = (self.held_bytes + held).saturating_sub(held_before);
@@ -537,7 +537,7 @@ impl Publishers {
         if known.sequencer.has_work() && !is_held_back {
             let interval = match known.sequencer.next_live_sequence() {
                 Some(next) if known.decode_steps.may_wait_from(next) => DECODE_BATCH_INTERVAL,
-                Some(_) if self.spacing.applies() => BUSY_BATCH_INTERVAL,
+                Some(_) if self.pacer.applies() => BUSY_BATCH_INTERVAL,
                 _ => Duration::ZERO,
             };
             let was_queued = std::mem::replace(&mut known.queued, true);

@@ -1,6 +1,6 @@
 //! A node: holds its parts, and reports its status.
 
-pub(crate) mod other_stores;
+pub(crate) mod split_brain;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::health::{majority_lost, millis};
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipManager;
 use crate::metrics::NodeMetrics;
-use crate::node::other_stores::SplitBrainDetector;
+use crate::node::split_brain::SplitBrainDetector;
 use crate::proposals::ProposalQueue;
 use crate::state_machine::SharedStateMachine;
 use crate::types::{ClusterId, NODES_MAX, NodeId};
@@ -38,7 +38,7 @@ pub(crate) struct Node {
     pub(crate) removal_notice: Notify,
     /// Why the nodes of `peers` have not admitted this node.
     pub(crate) not_admitted: Mutex<Option<String>>,
-    pub(crate) other_stores: SplitBrainDetector,
+    pub(crate) split_brain: SplitBrainDetector,
     pub(crate) proposals: Arc<ProposalQueue>,
     pub(crate) watches: Arc<WatchServer>,
     pub(crate) metrics: Arc<NodeMetrics>,
@@ -246,7 +246,7 @@ impl Node {
     /// Whether this node's Raft cluster was recovered from the cluster `old`.
     pub(crate) fn replaces(&self, old: ClusterId) -> bool {
         self.machine.disk.recovered_from() == Some(old.to_string())
-            || self.other_stores.predecessor() == Some(old)
+            || self.split_brain.predecessor() == Some(old)
     }
 
     /// Whether this node has never been in any Raft cluster.

@@ -35,7 +35,7 @@ use crate::leadership::transfer::LeadershipTransfer;
 use crate::membership::MembershipManager;
 use crate::metrics::NodeMetrics;
 use crate::node::Node;
-use crate::node::other_stores::{SplitBrainDetector, watch_other_stores};
+use crate::node::split_brain::{SplitBrainDetector, watch_other_stores};
 use crate::proposals::ProposalQueue;
 use crate::replay::replay;
 use crate::rpc::client::MemberClient;
@@ -303,7 +303,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         membership,
         removal_notice: Notify::new(),
         not_admitted: Mutex::default(),
-        other_stores: SplitBrainDetector::default(),
+        split_brain: SplitBrainDetector::default(),
         proposals,
         watches,
         metrics,

@@ -2,7 +2,7 @@
 
 mod headers;
 mod order_check;
-mod tail;
+mod resend_buffer;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use self::headers::{EndpointHeaderUpdate, EndpointPublisherHeaders, PublisherHeaderCache};
 use self::order_check::{BatchOrderChecker, endpoints};
-use self::tail::ResendBuffer;
+use self::resend_buffer::ResendBuffer;
 use crate::budget::UncheckpointedByteLimits;
 use crate::connection::COMMAND_TIMEOUT;
 use crate::epoch::{HistoryMetadataAtOpen, open, previous_end};
@@ -72,7 +72,7 @@ pub(crate) struct GroupCommitter {
     /// The rules that batches are checked against. Within an epoch they never go back.
     rules: Rules,
     read_rules_at: Instant,
-    tail: ResendBuffer,
+    resend_buffer: ResendBuffer,
     /// Set from the sign of another epoch until it is opened, which may take more than one append.
     must_reopen: bool,
     /// The identity of the epoch's server.
@@ -113,7 +113,7 @@ impl GroupCommitter {
             headers: PublisherHeaderCache::default(),
             rules: Rules::FIRST,
             read_rules_at: Instant::now(),
-            tail: ResendBuffer::default(),
+            resend_buffer: ResendBuffer::default(),
             must_reopen: false,
             server: opened.server,
             epoch: opened.epoch,
@@ -126,7 +126,7 @@ impl GroupCommitter {
 
     /// Whether this writer keeps batches that it would append again if Redis lost them.
     pub(crate) fn has_batches_to_guard(&self) -> bool {
-        !self.tail.is_empty()
+        !self.resend_buffer.is_empty()
     }
 
     /// Commits the batches that Redis has lost, and then `group`, which may be empty.
@@ -157,11 +157,11 @@ impl GroupCommitter {
                 self.reopen().await?;
             }
 
-            if self.tail.has_lost() {
-                let lost = self.tail.next_lost()?;
+            if self.resend_buffer.has_lost() {
+                let lost = self.resend_buffer.next_lost()?;
                 let lost: Vec<_> = lost.iter().collect();
                 if self.try_commit(&lost).await?.is_some() {
-                    self.tail.restored(lost.len());
+                    self.resend_buffer.restored(lost.len());
                     continue;
                 }
             } else if group.is_empty() {
@@ -205,11 +205,11 @@ impl GroupCommitter {
     /// Queues the batches that were acknowledged after the end of the epoch before `new_epoch`.
     async fn find_lost_batches(&mut self, new_epoch: &str) -> Result<(), LinkError> {
         let Some(end) = previous_end(&self.link, &self.keys, new_epoch).await? else {
-            self.tail = ResendBuffer::default();
+            self.resend_buffer = ResendBuffer::default();
             return Ok(());
         };
 
-        let batches = self.tail.lose_after(end);
+        let batches = self.resend_buffer.lose_after(end);
         if batches > 0 {
             tracing::warn!(
                 batches,
@@ -390,7 +390,7 @@ impl GroupCommitter {
         let mut appended = Vec::with_capacity(group.len());
         for (index, outcomes) in plan.outcomes.into_iter().enumerate() {
             let revision = Revision(first_revision + index as u64);
-            self.tail.keep(revision, group[index]);
+            self.resend_buffer.keep(revision, group[index]);
             appended.push(Appended {
                 history: Some(HistoryId(self.origin.0)),
                 revision,

@@ -279,7 +279,7 @@ fn read(
         last = Some((base, path, read));
     }
 
-    watched.shared.core.lock().batches = 0;
+    watched.shared.feed.lock().batches = 0;
     Ok(Some((watched, last)))
 }
 

@@ -20,7 +20,7 @@
 //! sends the last one back when it resumes. A revision that has left the ring is not compared.
 
 mod confirmations;
-mod core;
+mod feed;
 mod metrics;
 mod ring;
 mod snapshot;
@@ -38,7 +38,7 @@ use proto_model::{
 use tokio::sync::watch;
 
 pub use self::confirmations::FreshnessConfirmations;
-use self::core::{DeltaFeed, SharedState};
+use self::feed::{DeltaFeed, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::RingLookup;
 pub use self::usage::STORE_FULL;
@@ -89,7 +89,7 @@ impl WatchedState {
     pub fn new(state: State, revision: Revision, settings: StateSettings) -> Self {
         Self {
             shared: Arc::new(SharedState {
-                core: Mutex::new(DeltaFeed::at(&state, revision, &settings)),
+                feed: Mutex::new(DeltaFeed::at(&state, revision, &settings)),
                 state: Mutex::new(state),
                 changed: watch::Sender::new(()),
                 settings,
@@ -102,7 +102,7 @@ impl WatchedState {
     #[must_use]
     pub fn replica(state: State, revision: Revision, settings: StateSettings) -> Self {
         let replica = Self::new(state, revision, settings);
-        replica.shared.core.lock().confirmations = Some(FreshnessConfirmations::default());
+        replica.shared.feed.lock().confirmations = Some(FreshnessConfirmations::default());
         replica
     }
 
@@ -111,9 +111,9 @@ impl WatchedState {
     pub fn confirm(&self, revision: Revision, age: Duration) {
         let at_ms = steady_ms().saturating_sub(age.as_millis() as u64);
 
-        let mut core = self.shared.core.lock();
-        let head = core.ring.head();
-        if let Some(confirmations) = &mut core.confirmations {
+        let mut feed = self.shared.feed.lock();
+        let head = feed.ring.head();
+        if let Some(confirmations) = &mut feed.confirmations {
             confirmations.add(revision, at_ms, head);
         }
     }
@@ -157,12 +157,12 @@ impl WatchedState {
             }
         }
 
-        let mut core = self.shared.core.lock();
-        let revision = core.applied(&state, deltas);
+        let mut feed = self.shared.feed.lock();
+        let revision = feed.applied(&state, deltas);
         if !keeps_deltas {
-            core.ring.drop_through(revision);
+            feed.ring.drop_through(revision);
         }
-        drop(core);
+        drop(feed);
 
         let history = state.fingerprint().map(|fingerprint| fingerprint.history);
         let leases = batch.renewal().map(|renewal| LeaseTable {
@@ -185,9 +185,9 @@ impl WatchedState {
     pub fn replace(&self, state: State, revision: Revision) {
         let old = {
             let mut current = self.shared.state.lock();
-            let mut core = self.shared.core.lock();
-            core.restart(&state, revision);
-            (std::mem::replace(&mut *current, state), core.pinned.take())
+            let mut feed = self.shared.feed.lock();
+            feed.restart(&state, revision);
+            (std::mem::replace(&mut *current, state), feed.pinned.take())
         };
         self.shared.changed.send_replace(());
 
@@ -200,14 +200,14 @@ impl WatchedState {
     pub fn shrink(&self) {
         let freed = {
             let mut state = self.shared.state.lock();
-            let mut core = self.shared.core.lock();
-            let head = core.ring.head();
-            core.ring.drop_through(head);
+            let mut feed = self.shared.feed.lock();
+            let head = feed.ring.head();
+            feed.ring.drop_through(head);
 
             let without_indexes = state.clone();
             (
                 std::mem::replace(&mut *state, without_indexes),
-                core.pinned.take(),
+                feed.pinned.take(),
             )
         };
         drop(freed);
@@ -217,9 +217,9 @@ impl WatchedState {
     pub fn continue_at(&self, revision: Revision) {
         let pinned = {
             let state = self.shared.state.lock();
-            let mut core = self.shared.core.lock();
-            core.restart(&state, revision);
-            core.pinned.take()
+            let mut feed = self.shared.feed.lock();
+            feed.restart(&state, revision);
+            feed.pinned.take()
         };
         self.shared.changed.send_replace(());
 
@@ -243,18 +243,18 @@ impl WatchedState {
 
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
-        self.shared.core.lock().configuration
+        self.shared.feed.lock().configuration
     }
 
     /// The blocks that count against the limit.
     #[must_use]
     pub fn blocks(&self) -> u64 {
-        self.shared.core.lock().usage.blocks
+        self.shared.feed.lock().usage.blocks
     }
 
     /// Tells the findings and the metrics how much memory the store has at present.
     pub fn set_capacity(&self, capacity: Option<MemoryCapacity>) {
-        self.shared.core.lock().usage.set_capacity(capacity);
+        self.shared.feed.lock().usage.set_capacity(capacity);
     }
 
     /// Whether the rules in force have all commands of the batch.
@@ -266,7 +266,7 @@ impl WatchedState {
 
     #[must_use]
     pub fn position(&self) -> Position {
-        self.shared.core.lock().ring.position()
+        self.shared.feed.lock().ring.position()
     }
 
     /// Whether another copy of the state equals this one as it was at that copy's revision. `None`
@@ -274,7 +274,7 @@ impl WatchedState {
     #[must_use]
     pub fn agrees_with(&self, other: Position) -> Option<bool> {
         other.fingerprint?;
-        match self.shared.core.lock().ring.after(other) {
+        match self.shared.feed.lock().ring.after(other) {
             RingLookup::Unknown => None,
             after => Some(!matches!(after, RingLookup::Diverged)),
         }
@@ -286,8 +286,8 @@ impl WatchedState {
         loop {
             changed.mark_unchanged();
             {
-                let core = self.shared.core.lock();
-                if core.ring.head() >= revision || core.closed.is_some() {
+                let feed = self.shared.feed.lock();
+                if feed.ring.head() >= revision || feed.closed.is_some() {
                     return;
                 }
             }
@@ -305,22 +305,22 @@ impl WatchedState {
     /// The position of the last batch applied.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        self.shared.core.lock().ring.head()
+        self.shared.feed.lock().ring.head()
     }
 
     #[must_use]
     pub fn stats(&self) -> WatchedStateStats {
         let state = self.shared.state.lock();
-        let core = self.shared.core.lock();
+        let feed = self.shared.feed.lock();
         WatchedStateStats {
-            revision: core.ring.head(),
-            resumable: core.ring.floor(),
-            batches: core.batches,
-            ring_bytes: core.ring.bytes() as u64,
-            watchers: core.watchers as u64,
-            watchers_lagged: core.watchers_lagged,
-            snapshots: core.snapshots,
-            compactions: core.compactions,
+            revision: feed.ring.head(),
+            resumable: feed.ring.floor(),
+            batches: feed.batches,
+            ring_bytes: feed.ring.bytes() as u64,
+            watchers: feed.watchers as u64,
+            watchers_lagged: feed.watchers_lagged,
+            snapshots: feed.snapshots,
+            compactions: feed.compactions,
             state: state.stats(),
         }
     }
@@ -328,16 +328,16 @@ impl WatchedState {
     /// Why batches are refused; `None` while it is open.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
-        self.shared.core.lock().closed.clone()
+        self.shared.feed.lock().closed.clone()
     }
 
     /// Refuses batches and ends all watches. Only the first reason is kept.
     pub fn close(&self, reason: &str) {
         // Waits for a batch that is being applied, so that watchers get it before their end.
         let state = self.shared.state.lock();
-        let mut core = self.shared.core.lock();
-        core.closed.get_or_insert_with(|| reason.to_owned());
-        drop(core);
+        let mut feed = self.shared.feed.lock();
+        feed.closed.get_or_insert_with(|| reason.to_owned());
+        drop(feed);
         drop(state);
 
         self.shared.changed.send_replace(());

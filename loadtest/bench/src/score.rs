@@ -7,7 +7,7 @@
 //! The rows are measured in alternating rounds, so that other load on the machine affects all
 //! alike. Before anything is timed, every answer is compared with what the engines hold.
 
-mod calls;
+mod callers;
 mod client;
 mod holders;
 pub(crate) mod overload;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow};
 use loadtest_testbed::{Port, Server, Testbed};
 
-use self::calls::{Api, Callers};
+use self::callers::{Api, Callers};
 use self::client::{dense, queries, verify};
 use crate::Report;
 use crate::baseline::BaselineServer;

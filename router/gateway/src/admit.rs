@@ -3,8 +3,8 @@
 
 pub(crate) mod api_keys;
 pub(crate) mod body;
-pub(crate) mod circles;
 pub(crate) mod key_line;
+pub(crate) mod loops;
 pub(crate) mod path;
-pub(crate) mod permits;
+pub(crate) mod semaphore;
 mod unloading;

@@ -24,10 +24,10 @@ use tracing::Instrument;
 use crate::access_log::{AccessLine, GatewayStats};
 use crate::admit::api_keys::{AdmittedKeyHandle, Keys, hash_of_sent_keys};
 use crate::admit::body::{BodyMemoryBudget, discard};
-use crate::admit::circles::{LoopGuard, VIA_HEADER};
 use crate::admit::key_line::{AllowedModels, KeyAttributes};
+use crate::admit::loops::{LoopGuard, VIA_HEADER};
 use crate::admit::path::{Route, path_for_engine};
-use crate::admit::permits::ResizableSemaphore;
+use crate::admit::semaphore::ResizableSemaphore;
 use crate::early_head::EarlyResponseHeadSlot;
 use crate::own_answers::administration::ENGINES_HEADER;
 use crate::own_answers::cluster::KeySamplePermits;
@@ -54,7 +54,7 @@ pub struct Gateway {
     /// For the requests of keys that may use only some models.
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: CorsPolicyCache,
-    circles: LoopGuard,
+    loop_guard: LoopGuard,
     pub(crate) requests: ResizableSemaphore,
     pub(crate) samples: KeySamplePermits,
     pub(crate) ready: Box<dyn Fn() -> bool + Send + Sync>,
@@ -106,7 +106,7 @@ impl Gateway {
             keys,
             bodies: BodyMemoryBudget::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: ResizableSemaphore::new(settings.requests_max),
-            circles: LoopGuard::default(),
+            loop_guard: LoopGuard::default(),
             samples: KeySamplePermits::default(),
             ready: Box::new(ready),
             stats: Arc::default(),
@@ -363,7 +363,7 @@ impl Gateway {
             return Box::pin(answer).await.map(OwnOrEngineResponse::Own);
         }
 
-        let via = self.circles.admit(&head.headers, &self.engines)?;
+        let via = self.loop_guard.admit(&head.headers, &self.engines)?;
         let permit = match self.request_permit() {
             Ok(permit) => permit,
             Err(refused) => {
@@ -406,7 +406,7 @@ impl Gateway {
         }
 
         let (answer, mut routed) = self.send(&request, &subset, reach).await?;
-        self.circles.note_answer(&via, answer.response.status());
+        self.loop_guard.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         if let Some(allowed) = allowed {
             warn_of_unchecked_models(&answer, allowed);

@@ -40,7 +40,7 @@ impl Engine {
 
     /// How long the engine has not answered this picker.
     pub fn unheard_for(&self) -> Duration {
-        self.observe(|health, now| now - health.contact.heard_at().unwrap_or(self.joined_at))
+        self.observe(|health, now| now - health.reachability.heard_at().unwrap_or(self.joined_at))
     }
 
     pub(crate) fn worked_at(&self) -> Option<Instant> {
@@ -121,7 +121,7 @@ impl Attempt {
                 health.failures.failed(outcome, &shared.evidence(), now);
             }
             Outcome::Busy => health.failures.refused(now),
-            Outcome::Unreachable => health.contact.unreachable(),
+            Outcome::Unreachable => health.reachability.unreachable(),
             Outcome::Abandoned | Outcome::Unknown => {}
         }
     }

@@ -3,14 +3,14 @@
 
 mod addresses;
 mod allowed;
-mod circles;
 mod load;
+mod loops;
 mod own_load;
 mod peer;
 
 pub use allowed::AllowedClusters;
-pub(crate) use circles::LoopEvidence;
-pub use circles::{GATEWAYS_HEADER, GatewayChain, LoopError};
 pub use load::{ClusterLoad, ExtraLoadSignals, MeanLoad};
+pub(crate) use loops::LoopEvidence;
+pub use loops::{GATEWAYS_HEADER, GatewayChain, LoopError};
 pub use own_load::PickerSideClusterLoad;
 pub use peer::Peer;

@@ -1,13 +1,13 @@
 //! The one record of an engine: what it is, how busy it is, and whether it works.
 
 mod abilities;
-mod alternation;
 mod death;
 mod drain;
 mod named_prefill;
 mod nodes;
 mod ranks;
 mod responses;
+mod shared_address;
 mod weights;
 
 use std::fmt;
@@ -25,11 +25,11 @@ use router_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::alternation::SharedAddressDetector;
 pub use self::drain::DrainTimes;
 use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
 pub use self::responses::KeepPollingGuard;
+use self::shared_address::SharedAddressDetector;
 use self::weights::ReportedWeights;
 use crate::engines::SharedPoolState;
 use crate::health::{CauseExplanation, Health, ReportedActivity};
@@ -114,7 +114,7 @@ pub(crate) struct ObservedEngineProcess {
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
     cache_size: CacheSize,
-    pub(crate) alternation: SharedAddressDetector,
+    pub(crate) shared_address: SharedAddressDetector,
     /// Why this picker's last scrape has failed, where the reason is a special one.
     pub(crate) scrape_fault: Option<UnusableMetricsReason>,
     /// The number of restarts that were noticed.

@@ -132,7 +132,7 @@ impl Engines {
         }
 
         let snapshot = Arc::new(before.next(view, &self.shared));
-        self.shared.circles.forget_departed(&snapshot);
+        self.shared.loops.forget_departed(&snapshot);
         away.retain(|_, model| model.left_at.elapsed() < AWAY_FOR);
         for engine in before.all() {
             let is_kept = snapshot

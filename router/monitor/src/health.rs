@@ -5,7 +5,7 @@
 //! | the engine | verdict | rules |
 //! |---|---|---|
 //! | fails the TLS handshake, or has the other scheme | down until a handshake shows otherwise | `poll/tls.rs` |
-//! | does not answer | down until it answers | `contact.rs` |
+//! | does not answer | down until it answers | `reachability.rs` |
 //! | says that it cannot serve | down until it says otherwise | this file |
 //! | shows no work while requests wait | stalled until it shows work | `stall.rs` |
 //! | fails requests that other engines serve | failing until it serves one | `failures.rs` |
@@ -16,12 +16,12 @@
 //! `progress.rs` records the signs of work and the waiting requests. `prefill_rate.rs` says how long a prompt
 //! may take. `give_up.rs` says when a request stops waiting for its engine.
 
-mod contact;
 mod failures;
 mod generation;
 mod give_up;
 mod prefill_rate;
 mod progress;
+mod reachability;
 mod request;
 mod stall;
 mod state;
@@ -33,8 +33,6 @@ use common_engine::TlsFailure;
 use common_server::backoff::Backoff;
 use tokio::time::Instant;
 
-use self::contact::Reachability;
-pub(crate) use self::contact::SILENT_AFTER;
 use self::failures::RequestFailureTracker;
 use self::generation::TestGenerationHistory;
 pub(crate) use self::generation::TestGenerationStatus;
@@ -42,6 +40,8 @@ pub(crate) use self::give_up::GIVEN_UP_AFTER;
 use self::prefill_rate::PrefillRate;
 use self::progress::EngineProgressTracker;
 pub(crate) use self::progress::{ABANDONED_AFTER, AwaitedFirstToken, ReportedActivity};
+use self::reachability::Reachability;
+pub(crate) use self::reachability::SILENT_AFTER;
 pub use self::request::{Outcome, PromptProfile};
 pub(crate) use self::stall::{DEGRADED_AFTER, MULTIMODAL_TIME};
 pub use self::state::{Cause, CauseExplanation, EngineState, HealthTier};
@@ -58,7 +58,7 @@ pub(crate) struct Health {
     pub(crate) is_unhealthy: bool,
     pub(crate) tls_failure: Option<TlsFailure>,
 
-    pub(crate) contact: Reachability,
+    pub(crate) reachability: Reachability,
     pub(crate) failures: RequestFailureTracker,
     pub(crate) progress: EngineProgressTracker,
     pub(crate) prefill_rate: PrefillRate,
@@ -142,13 +142,13 @@ impl Health {
             Some(Cause::Worker)
         } else if let Some(failure) = &self.tls_failure {
             Some(Cause::Tls(failure.fault))
-        } else if self.contact.is_unreachable() && !self.has_been_up {
+        } else if self.reachability.is_unreachable() && !self.has_been_up {
             Some(Cause::NotListening)
-        } else if self.contact.is_unreachable() {
+        } else if self.reachability.is_unreachable() {
             Some(Cause::Unreachable)
-        } else if self.contact.is_silent(now) {
+        } else if self.reachability.is_silent(now) {
             Some(Cause::NoAnswer)
-        } else if self.contact.heard_at().is_none() {
+        } else if self.reachability.heard_at().is_none() {
             Some(Cause::NotAsked)
         } else if self.sleeps {
             Some(Cause::Sleeps)
@@ -169,7 +169,7 @@ impl Health {
     /// A gateway has refused a connection. Its host is there, and would have closed the open connections
     /// if the process had ended. So its silence begins anew, and its last health check means no fault.
     pub(crate) fn gateway_drains(&mut self, now: Instant) {
-        self.contact.restart_silence(now);
+        self.reachability.restart_silence(now);
         self.is_unhealthy = false;
     }
 
@@ -180,22 +180,22 @@ impl Health {
         }
         self.progress.sampled(now);
         if is_own {
-            self.contact.heard(now);
+            self.reachability.heard(now);
         }
     }
 
     /// The engine has sent this picker a token.
     pub(crate) fn worked(&mut self, now: Instant) {
-        self.contact.heard(now);
+        self.reachability.heard(now);
         self.progressed(now);
     }
 
     /// A response has gone on. Its connection does not show that a closed port is open again.
     pub(crate) fn streamed(&mut self, now: Instant) {
-        let is_port_closed = self.contact.is_port_closed();
+        let is_port_closed = self.reachability.is_port_closed();
         self.worked(now);
         if is_port_closed {
-            self.contact.port_closed(now);
+            self.reachability.port_closed(now);
         }
     }
 

@@ -184,13 +184,13 @@ impl Engine {
                 if is_refused && self.is_gateway.load(Relaxed) {
                     self.observe(Health::gateway_drains);
                 } else if self.peer().is_none() && REMOTE_ERRORS.contains(&error.kind()) {
-                    self.observe(|health, now| health.contact.port_closed(now));
+                    self.observe(|health, now| health.reachability.port_closed(now));
                 } else {
-                    self.observe(|health, _| health.contact.unreachable());
+                    self.observe(|health, _| health.reachability.unreachable());
                 }
             }
             Err(EngineCallError::TimedOut { .. } | EngineCallError::Head(_)) => {
-                self.observe(|health, _| health.contact.unanswered(sent_at, delay));
+                self.observe(|health, _| health.reachability.unanswered(sent_at, delay));
             }
             _ => {}
         }

@@ -4,8 +4,8 @@
 //! is looked up by content and counts the blocks that refer to it. A record without references is
 //! retired, and reused after the epoch has advanced.
 
+mod allocator;
 mod edits;
-mod space;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,8 +18,8 @@ use crate::lanes;
 use crate::lanes::{DecodedHolderSet, HolderSetId};
 use crate::shared::{HolderSetPage, IndexRoot, SET_PAGE};
 use crate::sync::{AtomicU64, spare_word};
+use allocator::Allocator;
 use edits::EditCache;
-use space::Allocator;
 
 pub(crate) use edits::HolderSetEdit;
 
@@ -33,7 +33,7 @@ pub(crate) struct HolderSetMemoryFull;
 #[derive(Debug, Default)]
 pub(crate) struct HolderSetInterner {
     by_content: HashTable<u32>,
-    space: Allocator,
+    allocator: Allocator,
     /// Records that may have no reference.
     retired: Vec<u32>,
     edits: EditCache,
@@ -47,7 +47,7 @@ impl HolderSetInterner {
     /// Bytes of the metadata and the pages.
     pub(crate) fn bytes(&self) -> usize {
         self.by_content.allocation_size()
-            + self.space.bytes()
+            + self.allocator.bytes()
             + (self.retired.capacity() * 4)
             + self.building.capacity() * 8
             + self.edits.bytes()
@@ -69,7 +69,7 @@ impl HolderSetInterner {
 
     /// The number of set pages ever used.
     pub(crate) fn high_water_mark(&self) -> usize {
-        self.space.high_water_mark()
+        self.allocator.high_water_mark()
     }
 
     /// The set after an edit. A record that is new has no reference yet.
@@ -192,7 +192,7 @@ impl HolderSetInterner {
                 entry.remove();
             }
             header.store(0, Ordering::Relaxed);
-            self.space.give_back(record, lane_count as usize + 1);
+            self.allocator.give_back(record, lane_count as usize + 1);
             freed = true;
         }
         self.retired = retired;
@@ -205,16 +205,16 @@ impl HolderSetInterner {
 
     /// Whether much of the set pages is unused.
     pub(crate) fn is_sparse(&self) -> bool {
-        self.space.is_sparse()
+        self.allocator.is_sparse()
     }
 
     /// Condemns all set pages if they are sparse. Their records leave the lookup by content, so
     /// [`HolderSetInterner::clean`] moves them all once the edit cache is cleared.
     pub(crate) fn condemn_if_sparse(&mut self) -> bool {
-        let sparse = self.space.condemn_if_sparse();
+        let sparse = self.allocator.condemn_if_sparse();
         if sparse {
             self.by_content
-                .retain(|record| !self.space.is_condemned(*record));
+                .retain(|record| !self.allocator.is_condemned(*record));
         }
         sparse
     }
@@ -226,7 +226,7 @@ impl HolderSetInterner {
 
     /// The emptied pages, for the writer to drop. Call only when no record is retired.
     pub(crate) fn take_emptied(&mut self) -> Vec<u32> {
-        self.space.take_condemned()
+        self.allocator.take_condemned()
     }
 
     fn shrink(&mut self, root: &IndexRoot) {
@@ -272,7 +272,7 @@ impl HolderSetInterner {
 
         let words = building.len() + 1;
         let record = self
-            .space
+            .allocator
             .take(words, &mut self.budget, |page| add_set_page(root, page))
             .ok_or(HolderSetMemoryFull)?;
         write(root, record, building);

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap};
 
-use super::boundary::ForeignHostMarker;
+use super::origin::ForeignHostMarker;
 use super::{Client, Right, is_local};
 use crate::audit::AUDIT;
 use crate::listener::ConnectionPeerIdentity;

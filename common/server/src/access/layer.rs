@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame};
 use tonic::Status;
 use tower::{Layer, Service};
 
-use super::boundary::ForeignHostMarker;
+use super::origin::ForeignHostMarker;
 use super::refusals::Refusal;
 use super::revocable::{RefusableBody, RevocableBody};
 use super::{AllowedClients, Denied};

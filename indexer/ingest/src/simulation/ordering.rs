@@ -7,9 +7,9 @@
 //!
 //! Each invariant has a file.
 
+mod engine;
 mod equal_scorers;
 mod exact_scores;
-mod member;
 mod one_incarnation;
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use futures::FutureExt;
 use indexer_store::StateSettings;
 use proto_model::{Rules, Trust};
 
-use self::member::EngineWithPrompts;
+use self::engine::EngineWithPrompts;
 use super::feed::{AppendDelivery, EngineEventFeed};
 use super::scorer::Scorer;
 use super::store::Store;

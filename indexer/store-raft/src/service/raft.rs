@@ -362,15 +362,15 @@ impl StoreRaft for RaftService {
         let call = request.into_inner();
         let header = version_checked(call.header.as_ref())?;
         self.node.cluster.record_address(header);
-        let other_stores = &self.node.other_stores;
-        other_stores.note_caller(&self.node.cluster, header);
+        let split_brain = &self.node.split_brain;
+        split_brain.note_caller(&self.node.cluster, header);
 
         let may_join = !self.node.has_joined() || self.node.cluster.health.removed();
         let node = StoreNode {
             directory: may_join.then(|| self.node.machine.disk.identity().0),
             addresses: self.node.cluster.addresses(),
             peers: self.node.wanted_peers().into_iter().collect(),
-            older_store_at: other_stores.met_at(),
+            older_store_at: split_brain.met_at(),
             ..self.node.report()
         };
         Ok(Response::new(node))

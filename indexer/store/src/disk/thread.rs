@@ -325,7 +325,7 @@ impl Compactor {
         let watched = watched.clone();
         let work = move || match compact(&directory, &state, revision) {
             Ok(snapshot_bytes) => {
-                watched.shared.core.lock().compactions += 1;
+                watched.shared.feed.lock().compactions += 1;
                 Some(snapshot_bytes)
             }
             Err(reason) => {

@@ -1,6 +1,6 @@
 //! The server: serves any `IndexWriter` and `IndexWatch` as `kvatlas.v1.Store`.
 
-mod calls;
+mod handlers;
 mod messages;
 mod watch;
 
@@ -18,7 +18,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
 
-use self::calls::Handlers;
+use self::handlers::Handlers;
 use super::metrics::ServerMetrics;
 use crate::seam::{AppendError, IndexWatch, IndexWriter, WatchError};
 

@@ -15,7 +15,7 @@ pub fn register_state_metrics(
             return;
         };
 
-        let counters = watched.shared.core.lock().counters;
+        let counters = watched.shared.feed.lock().counters;
         scrape.counter(
             "kvatlas_store_answers",
             "Answers of scorers about blocks whose events were missed",
@@ -38,7 +38,7 @@ pub fn register_state_metrics(
         );
 
         let (blocks, limit, capacity) = {
-            let usage = &watched.shared.core.lock().usage;
+            let usage = &watched.shared.feed.lock().usage;
             (usage.blocks, usage.limit, usage.capacity)
         };
         scrape.gauge(
@@ -57,7 +57,7 @@ pub fn register_state_metrics(
             capacity.map(|capacity| capacity.blocks),
         );
 
-        let history_bytes = watched.shared.core.lock().ring.bytes();
+        let history_bytes = watched.shared.feed.lock().ring.bytes();
         scrape.gauge(
             "kvatlas_store_history_bytes",
             "Memory of the recent changes that scorers catch up from",

@@ -8,7 +8,7 @@ use futures::stream;
 use proto_model::{Delta, Publisher, Revision};
 use tokio::sync::watch;
 
-use super::core::{DeltaFeed, SharedState};
+use super::feed::{DeltaFeed, SharedState};
 use super::ring::RingLookup;
 use super::snapshot::PinnedSnapshot;
 use crate::seam::{Position, WatchError, WatchItem, WatchStream};
@@ -67,29 +67,29 @@ struct WatchGuard {
 }
 
 impl WatchGuard {
-    fn new(shared: &Arc<SharedState>, core: &mut DeltaFeed) -> Self {
-        let held_after = core.ring.head();
-        core.ring.hold(held_after);
-        core.watchers += 1;
-        core.watches_begun += 1;
+    fn new(shared: &Arc<SharedState>, feed: &mut DeltaFeed) -> Self {
+        let held_after = feed.ring.head();
+        feed.ring.hold(held_after);
+        feed.watchers += 1;
+        feed.watches_begun += 1;
         Self {
             shared: Arc::clone(shared),
             held_after,
         }
     }
 
-    fn hold_after(&mut self, revision: Revision, core: &mut DeltaFeed) {
-        core.ring.hold(revision);
-        core.ring
+    fn hold_after(&mut self, revision: Revision, feed: &mut DeltaFeed) {
+        feed.ring.hold(revision);
+        feed.ring
             .release(std::mem::replace(&mut self.held_after, revision));
     }
 }
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        let mut core = self.shared.core.lock();
-        core.watchers -= 1;
-        core.ring.release(self.held_after);
+        let mut feed = self.shared.feed.lock();
+        feed.watchers -= 1;
+        feed.ring.release(self.held_after);
     }
 }
 
@@ -98,15 +98,15 @@ struct SnapshotGuard(Arc<SharedState>);
 
 impl Drop for SnapshotGuard {
     fn drop(&mut self) {
-        let mut core = self.0.core.lock();
-        core.pinned_readers -= 1;
-        if core.pinned_readers > 0 {
+        let mut feed = self.0.feed.lock();
+        feed.pinned_readers -= 1;
+        if feed.pinned_readers > 0 {
             return;
         }
 
-        let unread = core.pinned.take();
+        let unread = feed.pinned.take();
         // Freeing a large state takes time, so do it outside the lock.
-        drop(core);
+        drop(feed);
         drop(unread);
     }
 }
@@ -129,24 +129,24 @@ impl StateWatcher {
     }
 
     fn start(&mut self, after: Option<Position>) -> Result<Option<WatchItem>, WatchError> {
-        let mut core = self.shared.core.lock();
-        if let Some(reason) = &core.closed {
+        let mut feed = self.shared.feed.lock();
+        if let Some(reason) = &feed.closed {
             return Err(WatchError::Closed {
                 reason: reason.clone(),
             });
         }
 
         let limit = self.shared.settings.watchers_max;
-        if core.watchers >= limit {
+        if feed.watchers >= limit {
             let reason = format!("{limit} watches are open already (watchers_max)");
             return Err(WatchError::Unavailable { reason });
         }
-        let guard = self.guard.insert(WatchGuard::new(&self.shared, &mut core));
+        let guard = self.guard.insert(WatchGuard::new(&self.shared, &mut feed));
 
         if let Some(position) = after
-            && !matches!(core.ring.after(position), RingLookup::Unknown)
+            && !matches!(feed.ring.after(position), RingLookup::Unknown)
         {
-            guard.hold_after(position.revision, &mut core);
+            guard.hold_after(position.revision, &mut feed);
             self.phase = WatchPhase::Live {
                 at: position,
                 heartbeat_due: true,
@@ -155,21 +155,21 @@ impl StateWatcher {
         }
 
         // The state's lock must be taken first.
-        drop(core);
+        drop(feed);
         self.begin_snapshot();
         Ok(Some(WatchItem::SnapshotBegin))
     }
 
     fn begin_snapshot(&mut self) {
         let state = self.shared.state.lock();
-        let mut core = self.shared.core.lock();
-        let pinned = core.pin(&state);
+        let mut feed = self.shared.feed.lock();
+        let pinned = feed.pin(&state);
         if let Some(guard) = &mut self.guard {
-            guard.hold_after(pinned.revision, &mut core);
+            guard.hold_after(pinned.revision, &mut feed);
         }
 
-        core.pinned_readers += 1;
-        core.snapshots += 1;
+        feed.pinned_readers += 1;
+        feed.snapshots += 1;
         self.phase = WatchPhase::Snapshot(Snapshot {
             pinned: Arc::downgrade(&pinned),
             at: Position {
@@ -233,7 +233,7 @@ impl StateWatcher {
             RingRead::Applied(item, position) => {
                 *at = position;
                 if let Some(guard) = &mut self.guard {
-                    guard.hold_after(position.revision, &mut self.shared.core.lock());
+                    guard.hold_after(position.revision, &mut self.shared.feed.lock());
                 }
                 return Ok(Some(item));
             }
@@ -256,7 +256,7 @@ impl StateWatcher {
     }
 
     fn lagged(&self, at: Revision) -> WatchError {
-        self.shared.core.lock().watchers_lagged += 1;
+        self.shared.feed.lock().watchers_lagged += 1;
         WatchError::Lagged { at }
     }
 }
@@ -271,12 +271,12 @@ enum RingRead {
 }
 
 fn read_ring(shared: &SharedState, at: Position) -> RingRead {
-    let mut core = shared.core.lock();
-    if shared.settings.expects_one_watch && core.watches_begun == 1 {
-        core.ring.drop_through(at.revision);
+    let mut feed = shared.feed.lock();
+    if shared.settings.expects_one_watch && feed.watches_begun == 1 {
+        feed.ring.drop_through(at.revision);
     }
 
-    match core.ring.after(at) {
+    match feed.ring.after(at) {
         RingLookup::Next(applied) => {
             let position = Position {
                 revision: applied.revision,
@@ -292,12 +292,12 @@ fn read_ring(shared: &SharedState, at: Position) -> RingRead {
         }
         RingLookup::Unknown => RingRead::Lagged,
         RingLookup::Diverged => RingRead::Diverged,
-        RingLookup::AtHead => match &core.closed {
+        RingLookup::AtHead => match &feed.closed {
             Some(reason) => RingRead::Closed(reason.clone()),
             None => RingRead::UpToDate(WatchItem::Heartbeat {
                 revision: at.revision,
-                at_ms: core.time_of(at.revision),
-                fingerprint: core.ring.position().fingerprint,
+                at_ms: feed.time_of(at.revision),
+                fingerprint: feed.ring.position().fingerprint,
             }),
         },
     }

@@ -23,7 +23,7 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
-use super::calls::{Api, Callers};
+use super::callers::{Api, Callers};
 use super::client::{Requests, ScoreGrpcConnection, by_hashes, by_tokens};
 use super::holders::Holders;
 use crate::Report;

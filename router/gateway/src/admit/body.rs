@@ -10,7 +10,7 @@ use router_openai::{Refused, RefusedKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::permits::ResizableSemaphore;
+use super::semaphore::ResizableSemaphore;
 
 /// How long the next piece of a body may take.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);

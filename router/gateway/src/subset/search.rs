@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::admit::circles::VIA_HEADER;
+use crate::admit::loops::VIA_HEADER;
 use crate::gateway::Gateway;
 
 /// How long an engine may take to say whether it has an object.

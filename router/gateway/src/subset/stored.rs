@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::search::{ObjectLocation, StoredObjectQuery};
-use crate::admit::circles::VIA_HEADER;
+use crate::admit::loops::VIA_HEADER;
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;
 

@@ -260,7 +260,7 @@ impl PeerPoller<'_> {
         if is_answered {
             self.engine.observe(|health, now| {
                 health.is_unhealthy = load.is_err();
-                health.contact.heard(now);
+                health.reachability.heard(now);
             });
         }
 

@@ -47,7 +47,7 @@ impl Engine {
         let now = Instant::now();
 
         // The samples of another picker do not show that this picker reaches the engine.
-        let answered_at = self.health.lock().0.contact.answered_at();
+        let answered_at = self.health.lock().0.reachability.answered_at();
         if answered_at.is_some_and(|time| now - time >= Self::SILENCE_CHECKED_AFTER) {
             self.check_soon();
         }
@@ -100,7 +100,12 @@ impl Engine {
         match self.peer() {
             Some(_) if self.is_lost_peer() => self.unheard_for(),
             Some(_) => Duration::ZERO,
-            None => self.health.lock().0.contact.unanswered_for(Instant::now()),
+            None => self
+                .health
+                .lock()
+                .0
+                .reachability
+                .unanswered_for(Instant::now()),
         }
     }
 }

@@ -25,7 +25,7 @@ const BAD_REQUESTS_FOR: Duration = Duration::from_secs(30);
 pub(crate) struct SharedPoolState {
     /// Random, so that a gateway recognises its own load, and requests that it has passed on.
     pub(crate) id: u64,
-    pub(crate) circles: LoopEvidence,
+    pub(crate) loops: LoopEvidence,
     pub(crate) settings: MonitorSettings,
     pub(crate) scrapes: AtomicU64,
     pub(crate) scrapes_shared: AtomicU64,

@@ -29,7 +29,7 @@ impl Health {
         }
 
         let given_up_after = GIVEN_UP_AFTER.max(patience / WAITING_PATIENCE_DIVISOR);
-        if self.contact.unanswered_for(now) >= given_up_after {
+        if self.reachability.unanswered_for(now) >= given_up_after {
             return true;
         }
 
@@ -56,7 +56,7 @@ impl Health {
         const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
 
         // A long prompt can keep an engine from answering, but does not close its port.
-        if self.contact.is_port_closed() {
+        if self.reachability.is_port_closed() {
             return TIMED_OUT_AFTER;
         }
         self.prefill_rate.time_for(request.tokens, pool) + TIMED_OUT_AFTER
@@ -67,7 +67,7 @@ impl Health {
 impl Health {
     /// Whether the engine has long been silent, or says that it is unhealthy and shows no work.
     pub(crate) fn is_lost(&self, pool: &PoolHealthBaseline, now: Instant) -> bool {
-        self.contact.unanswered_for(now) >= GIVEN_UP_AFTER
+        self.reachability.unanswered_for(now) >= GIVEN_UP_AFTER
             || (self.is_unhealthy
                 && self.is_past(self.progress.worked_at, GIVEN_UP_AFTER, pool, now))
     }

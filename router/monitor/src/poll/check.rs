@@ -99,7 +99,7 @@ impl Engine {
             health.is_unhealthy = status.is_server_error() && !is_paused;
             // If the kind has a route that tells a pause, only that route ends the pause.
             health.is_paused = is_paused || (health.is_paused && traits.paused.is_some());
-            health.contact.heard(now);
+            health.reachability.heard(now);
         });
 
         // An earlier picker may have left SGLang with a failed check of whether it can generate.

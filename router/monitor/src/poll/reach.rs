@@ -58,7 +58,7 @@ impl Engine {
     fn healthy_answer_at(&self) -> Option<Instant> {
         self.observe(|health, _| {
             health
-                .contact
+                .reachability
                 .answered_at()
                 .filter(|_| !health.is_unhealthy)
         })
@@ -70,7 +70,7 @@ impl Engine {
         let answer = self.query(&self.client, "/v1/models", timeout).await;
 
         if answer.is_ok() {
-            self.observe(|health, now| health.contact.heard(now));
+            self.observe(|health, now| health.reachability.heard(now));
         }
         answer.is_ok()
     }

@@ -223,7 +223,7 @@ impl<'e> Scraper<'e> {
 
     fn failed(&mut self, error: &ScrapeError) {
         let engine = self.engine;
-        engine.process.lock().alternation.scrape_failed();
+        engine.process.lock().shared_address.scrape_failed();
         engine.shared.scrapes_failed[error.kind_index()].fetch_add(1, Relaxed);
         let failures = engine
             .scrape_failures
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn slow_scrape_gets_a_long_timeout_only_until_the_first_sample() {
         let engine = Engine::at(([10, 0, 0, 1], 80).into());
-        engine.observe(|health, now| health.contact.heard(now));
+        engine.observe(|health, now| health.reachability.heard(now));
         let mut scraper = Scraper::new(&engine);
         let seconds = |scraper: &Scraper<'_>| {
             [scraper.next_pause(), scraper.next_timeout()].map(|time| time.as_secs())

@@ -137,14 +137,14 @@ impl SampleExchange {
 impl Engine {
     /// Takes a sample that this picker has read.
     pub fn sampled(&self, sample: EngineMetricsSample) {
-        self.process.lock().alternation.scraped(&sample);
+        self.process.lock().shared_address.scraped(&sample);
         self.take_sample(sample, true);
         self.sharing.lock().unsent = self.last_load();
     }
 
     /// The picker with the lower rank reads the engine.
     fn take_shared_sample(&self, shared: SharedSample, own_rank: u64, readers_rank: u64) {
-        if !self.observe(|health, _| health.contact.is_heard()) {
+        if !self.observe(|health, _| health.reachability.is_heard()) {
             return;
         }
         let sampled_at = shared.sample.sampled_at;
@@ -249,7 +249,7 @@ impl Engine {
             && is_identified
             && own_check.elapsed() < OWN_CHECK_INTERVAL
             && self.observe(|health, now| {
-                health.contact.is_heard()
+                health.reachability.is_heard()
                     && health.tls_failure.is_none()
                     && health.progress.longest_wait(now) < LONG_WAIT
             })

@@ -32,14 +32,14 @@ impl Engine {
     pub(super) async fn check_tls(&self, models: Option<StatusCode>) {
         let has_failed = self.tls_fault().is_some();
         let is_due = if self.endpoint.url.is_https() {
-            let checked_at = self.observe(|health, _| health.contact.tls_checked_at);
+            let checked_at = self.observe(|health, _| health.reachability.tls_checked_at);
             has_failed || checked_at.is_none_or(|at| at.elapsed() >= VERIFY_INTERVAL)
         } else {
             matches!(models, None | Some(StatusCode::BAD_REQUEST))
         };
 
         if is_due {
-            self.observe(|health, now| health.contact.tls_checked_at = Some(now));
+            self.observe(|health, now| health.reachability.tls_checked_at = Some(now));
             let handshake = Box::pin(self.client.location().tls_failure());
             if let Ok(failure) = timeout(HANDSHAKE_TIMEOUT, handshake).await {
                 self.observe(|health, _| health.tls_failure = failure);

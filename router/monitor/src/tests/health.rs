@@ -17,7 +17,7 @@ impl Watched {
     /// An engine that is up, and whose metrics have this many running requests.
     fn up(running: Option<u32>) -> Self {
         let (mut health, now) = (Health::default(), Instant::now());
-        health.contact.heard(now);
+        health.reachability.heard(now);
         health.progress.activity = running.map(|running| ReportedActivity {
             running,
             waiting: 0,
@@ -162,7 +162,10 @@ fn unanswered_probe_marks_an_engine_silent_unless_tokens_flow() {
         if flows {
             engine.health.worked(engine.now);
         }
-        engine.health.contact.unanswered(asked_at, Duration::ZERO);
+        engine
+            .health
+            .reachability
+            .unanswered(asked_at, Duration::ZERO);
         assert_eq!((engine.after(1).0, engine.after(1).0), (None, expected));
     }
 }
@@ -174,7 +177,7 @@ fn delayed_probe_does_not_delay_silence_detection() {
         let mut engine = Watched::up(Some(0));
         engine.after(2);
         let delay = Duration::from_secs(delay);
-        engine.health.contact.unanswered(engine.now, delay);
+        engine.health.reachability.unanswered(engine.now, delay);
         assert_eq!(engine.after(silent_after - 1).0, None);
         assert_eq!(engine.after(1).0, Some(Cause::NoAnswer));
     }
@@ -289,7 +292,7 @@ fn an_engine_that_cannot_generate_is_stalled_until_it_can() {
 #[test]
 fn an_engine_that_streams_with_a_closed_port_is_neither_up_nor_lost() {
     let mut engine = Watched::up(None);
-    engine.health.contact.port_closed(engine.now);
+    engine.health.reachability.port_closed(engine.now);
     for _ in 0..20 {
         engine.health.streamed(engine.now);
         assert_eq!(engine.after(1).0, Some(Cause::Unreachable));

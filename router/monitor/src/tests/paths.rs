@@ -155,7 +155,7 @@ async fn short_prompt_is_not_stuck_while_a_long_one_occupies_its_prefill_engine(
 async fn a_connector_is_tried_again_if_its_engine_was_only_out_of_reach() {
     let (engines, [p, q, ..]) = pool(EngineKind::Vllm);
     p.asked_for_prefill();
-    p.observe(|health, _| health.contact.unreachable());
+    p.observe(|health, _| health.reachability.unreachable());
     engines.judge_paths();
     assert!(!q.may_be_asked_for_prefill());
 

@@ -19,7 +19,7 @@ fn picker(addresses: &[std::net::SocketAddr]) -> Engines {
     let (_, pool) = watch::channel(Arc::new(view(addresses)));
     let engines = Engines::new(quick(), pool).unwrap();
     for engine in engines.current().all() {
-        engine.observe(|health, now| health.contact.heard(now));
+        engine.observe(|health, now| health.reachability.heard(now));
     }
     engines
 }

@@ -34,7 +34,7 @@ impl Picker {
         let pool = watch::channel(Arc::new(view(addresses))).1;
         let engines = Arc::new(Engines::new(settings, pool).unwrap());
         for engine in engines.current().all() {
-            engine.observe(|health, now| health.contact.heard(now));
+            engine.observe(|health, now| health.reachability.heard(now));
         }
         Self {
             number,
@@ -107,7 +107,7 @@ async fn shared_sample_does_not_make_an_engine_reachable() {
     let mut pickers = [0, 1].map(|n| Picker::new(n, "", &addresses(1)));
     pickers[1]
         .first()
-        .observe(|health, _| health.contact.unreachable());
+        .observe(|health, _| health.reachability.unreachable());
     pickers[0].read(1);
     exchange(&mut pickers);
     assert_eq!(pickers[1].first().cause(), Some(Cause::Unreachable));

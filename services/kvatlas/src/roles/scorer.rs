@@ -1,9 +1,9 @@
 //! `kvatlas scorer`: a replica of each store, gRPC and HTTP.
 
+mod catch_up;
 mod freed_memory;
 mod in_process;
 mod models;
-mod other_scorers;
 mod peers;
 
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use scorer_server::{
 use services_config::{Config, Role};
 use services_overview::{EngineListReceiver, RelayAccessRules, add_relay_service};
 
+use self::catch_up::CatchUp;
 use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
-use self::other_scorers::CatchUp;
 use self::peers::FollowedPeer;
 use super::Process;
 use super::open_store::{OpenStore, watch_members};
@@ -65,14 +65,14 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorer = role.scorer();
 
     if let Some(addresses) = overview.scorer_addresses() {
-        let other_scorers = CatchUp {
+        let catch_up = CatchUp {
             scorer: role.scorer(),
             engines: Arc::clone(&role.remote_engines),
             addresses,
             gate: process.readiness.gate("other scorers"),
             readiness: process.readiness.clone(),
         };
-        process.spawn_until_stop("other scorers", other_scorers.run());
+        process.spawn_until_stop("other scorers", catch_up.run());
     }
 
     let routes = overview::routes(config, process, &overview).merge(routes_without_picker());

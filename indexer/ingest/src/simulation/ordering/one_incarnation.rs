@@ -2,7 +2,7 @@
 //!
 //! Holds at any time for each scorer, by prompts that only one incarnation of an engine runs.
 
-use super::member::EngineWithPrompts;
+use super::engine::EngineWithPrompts;
 use crate::simulation::scorer::Scorer;
 
 /// `newest` is the newest incarnation of the engine that this scorer has scored.

@@ -96,19 +96,19 @@ mod tests {
 
     const SHARE_BYTES: usize = 1 << 20;
 
-    /// The spacing and the time after each engine has sent a message every 10 ms for a while.
+    /// The pacer and the time after each engine has sent a message every 10 ms for a while.
     fn after_traffic_of(engines: usize) -> (Pacer, Instant) {
         let mut now = Instant::now();
-        let mut spacing = Pacer::new(SHARE_BYTES, now);
+        let mut pacer = Pacer::new(SHARE_BYTES, now);
 
         for _ in 0..35 {
             let previous_at = now;
             now += Duration::from_millis(10);
             for _ in 0..engines {
-                spacing.note_sender(Some(previous_at), now);
+                pacer.note_sender(Some(previous_at), now);
             }
         }
-        (spacing, now)
+        (pacer, now)
     }
 
     #[test]
@@ -125,25 +125,25 @@ mod tests {
 
     #[test]
     fn quiet_engines_in_a_busy_fleet_get_one_early_batch_in_each_window() {
-        let (mut spacing, now) = after_traffic_of(100);
+        let (mut pacer, now) = after_traffic_of(100);
 
         for (later, is_early) in [(Duration::ZERO, true), (WINDOW / 4, false), (WINDOW, true)] {
-            spacing.note_sender(Some(now - QUIET_AFTER), now + later);
-            assert_eq!(spacing.applies(), !is_early, "after {later:?}");
+            pacer.note_sender(Some(now - QUIET_AFTER), now + later);
+            assert_eq!(pacer.applies(), !is_early, "after {later:?}");
 
-            spacing.note_batch();
-            assert!(spacing.applies());
+            pacer.note_batch();
+            assert!(pacer.applies());
         }
     }
 
     #[test]
     fn spacing_ends_before_a_connection_has_used_its_share() {
-        let (mut spacing, _) = after_traffic_of(100);
+        let (mut pacer, _) = after_traffic_of(100);
 
-        spacing.reserve(SHARE_BYTES - 1);
-        assert!(!spacing.applies());
+        pacer.reserve(SHARE_BYTES - 1);
+        assert!(!pacer.applies());
 
-        spacing.release(SHARE_BYTES / 2);
-        assert!(spacing.applies());
+        pacer.release(SHARE_BYTES / 2);
+        assert!(pacer.applies());
     }
 }

@@ -193,16 +193,16 @@ mod tests {
 
     #[test]
     fn remainder_of_a_full_page_becomes_free_records() {
-        let mut space = Allocator::default();
+        let mut allocator = Allocator::default();
         let mut budget = 2 * PAGE_BYTES;
 
-        let first = space.take(5000, &mut budget, |_| true);
-        let second = space.take(5000, &mut budget, |_| true);
+        let first = allocator.take(5000, &mut budget, |_| true);
+        let second = allocator.take(5000, &mut budget, |_| true);
 
         assert!(first.is_some() && second.is_some() && first != second);
-        assert!(space.free_words > 3000);
+        assert!(allocator.free_words > 3000);
         assert_eq!(
-            space.take(8000, &mut budget, |_| true),
+            allocator.take(8000, &mut budget, |_| true),
             None,
             "no room for a third page"
         );

@@ -19,9 +19,9 @@ use crate::settings::StateSettings;
 #[derive(Debug)]
 pub(crate) struct SharedState {
     /// Held while a batch is applied, so watchers that read deltas do without it. Taken before
-    /// `core`. Its holder sees the state at the ring's head.
+    /// `feed`. Its holder sees the state at the ring's head.
     pub(crate) state: Mutex<State>,
-    pub(crate) core: Mutex<DeltaFeed>,
+    pub(crate) feed: Mutex<DeltaFeed>,
     /// Wakes watchers after every change.
     pub(crate) changed: watch::Sender<()>,
     pub(crate) settings: StateSettings,

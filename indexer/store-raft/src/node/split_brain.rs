@@ -98,20 +98,20 @@ async fn find_older_store(node: &Node) -> Option<StoreNode> {
     let cluster = &node.cluster;
     let (mut met, members) = ask_named_nodes(node).await;
 
-    let callers = std::mem::take(&mut *node.other_stores.callers.lock());
+    let callers = std::mem::take(&mut *node.split_brain.callers.lock());
     let mut callers = ask_other_stores(cluster, callers).await;
     callers.retain(|report| names_this_node(cluster, report));
     met.extend(callers);
 
     if let Some(replaced) = met.iter().find(|report| is_predecessor(node, report)) {
-        *node.other_stores.predecessor.lock() = replaced.cluster.map(ClusterId);
+        *node.split_brain.predecessor.lock() = replaced.cluster.map(ClusterId);
     }
 
     let has_precedence = |report: &StoreNode| {
         is_older(node, report) && report.ready && !is_predecessor(node, report)
     };
     let older = met.into_iter().find(has_precedence);
-    *node.other_stores.met_at.lock() = older.as_ref().map(|report| report.address.clone());
+    *node.split_brain.met_at.lock() = older.as_ref().map(|report| report.address.clone());
     if older.is_some() {
         return older;
     }

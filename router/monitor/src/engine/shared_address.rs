@@ -56,7 +56,7 @@ impl Engine {
     /// Whether the metrics at this address come from several engines in turn.
     pub fn is_several_engines(&self) -> bool {
         let process = self.process.lock();
-        process.alternation.has_several_engines(Instant::now())
+        process.shared_address.has_several_engines(Instant::now())
     }
 }
 
@@ -68,18 +68,18 @@ mod tests {
 
     /// Each scrape has a start time, where 0 is none, and its work. Negative work is a failure.
     fn after(scrapes: &[(u64, i32)]) -> SharedAddressDetector {
-        let mut alternation = SharedAddressDetector::default();
+        let mut shared_address = SharedAddressDetector::default();
         for &(start, work) in scrapes {
             let mut sample = EngineMetricsSample::of(Load::default());
             sample.process_start_ms = (start > 0).then_some(start);
             sample.work = work.into();
             if work < 0 {
-                alternation.scrape_failed();
+                shared_address.scrape_failed();
             } else {
-                alternation.scraped(&sample);
+                shared_address.scraped(&sample);
             }
         }
-        alternation
+        shared_address
     }
 
     #[test]
@@ -94,15 +94,15 @@ mod tests {
                 false,
             ),
         ] {
-            let alternation = after(&scrapes);
+            let shared_address = after(&scrapes);
             let now = Instant::now();
 
             assert_eq!(
-                alternation.has_several_engines(now),
+                shared_address.has_several_engines(now),
                 expected,
                 "{scrapes:?}"
             );
-            assert!(!alternation.has_several_engines(now + WINDOW));
+            assert!(!shared_address.has_several_engines(now + WINDOW));
         }
     }
 }

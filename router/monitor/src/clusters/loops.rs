@@ -83,7 +83,7 @@ impl Engines {
     /// Adds this gateway to those that a request has passed. An error becomes a finding.
     pub fn join_chain(&self, passed: GatewayChain) -> Result<GatewayChain, LoopError> {
         passed.with(self.shared.id).inspect_err(|error| {
-            *self.shared.circles.last_refusal.lock() = Some((*error, Instant::now()));
+            *self.shared.loops.last_refusal.lock() = Some((*error, Instant::now()));
         })
     }
 
@@ -110,7 +110,7 @@ impl Engines {
             let name = &engine.endpoint.name;
             format!("the endpoint {name} is a gateway that sends its requests back to this one")
         } else {
-            let (error, refused_at) = (*self.shared.circles.last_refusal.lock())?;
+            let (error, refused_at) = (*self.shared.loops.last_refusal.lock())?;
             if refused_at.elapsed() >= FINDING_TTL {
                 return None;
             }
@@ -141,7 +141,7 @@ impl Engine {
             self.is_gateway.store(value.is_some(), Relaxed);
         }
 
-        let mut chains = self.shared.circles.chains.lock();
+        let mut chains = self.shared.loops.chains.lock();
         match value.and_then(|value| value.to_str().ok()) {
             Some(text) => chains.insert(self.id, GatewayChain::read(text)),
             None => chains.remove(&self.id),
@@ -159,7 +159,7 @@ impl Engine {
             return GatewayChain(Vec::from_iter(peer.gateway_id()));
         }
 
-        let chains = self.shared.circles.chains.lock();
+        let chains = self.shared.loops.chains.lock();
         chains.get(&self.id).cloned().unwrap_or_default()
     }
 }
