@@ -40,7 +40,7 @@ pub struct Replica {
 
 impl Replica {
     /// An empty replica of the only store. It answers nothing until it is followed. For several
-    /// stores, see [`Replicas::new`].
+    /// stores, see [`Replicas::new`](crate::Replicas::new).
     pub fn new(limits: IndexLimits, settings: FollowSettings) -> Arc<Self> {
         let memory = MemoryShare::alone(limits);
         Self::numbered(1, None, memory, settings)

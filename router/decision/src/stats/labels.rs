@@ -16,7 +16,7 @@ pub enum DecisionMode {
 }
 
 impl DecisionMode {
-    /// Every mode, in the order of [`DecisionStats::modes`].
+    /// Every mode, in the order of [`DecisionStats::modes`](super::DecisionStats::modes).
     pub const ALL: [Self; 4] = [Self::Tracking, Self::Estimated, Self::Load, Self::Fallback];
 
     #[must_use]
