@@ -157,7 +157,7 @@ impl World {
             sleep(POLL_INTERVAL).await;
             let first = self.first_finding(&doctor, cause).await;
             match &first {
-                Ok(_) => named_after = named_after.or(Some(began.elapsed())),
+                Ok(_) => named_after = named_after.or_else(|| Some(began.elapsed())),
                 Err(error) => {
                     named_after = None;
                     self.findings.log(&format!("{error:#}"));

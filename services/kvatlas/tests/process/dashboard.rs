@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use loadtest_scripted_engine::TestEngine;
 use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{RunningKvatlas, free_address, wait_for};
 use serde_json::{Value, json};
@@ -418,7 +419,10 @@ fn dashboard_merges_findings_and_lists_their_cause_first() {
 
 #[test]
 fn dashboard_warns_while_most_requests_are_invalid() {
-    let gateway = start(Role::Gateway, &["--endpoint", &engine()]);
+    let engine = TestEngine::on_thread("q", |mut asked| async move {
+        asked.answer(404, "", "{}").await;
+    });
+    let gateway = start(Role::Gateway, &["--endpoint", &engine.address.to_string()]);
     gateway.ready();
     let browser = Browser::open(&gateway.http());
 

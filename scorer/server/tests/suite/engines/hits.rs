@@ -138,7 +138,7 @@ async fn block_evicted_during_the_request_is_not_a_token_difference() {
                 last_held_key: Some(key),
                 ..Default::default()
             };
-            decision.trace = trace.encoded().into();
+            decision.trace = trace.encoded();
 
             world.scorer.report(vec![decision; 20]);
             tokio::time::sleep(Duration::from_millis(1500)).await;
