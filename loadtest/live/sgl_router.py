@@ -1,6 +1,6 @@
 """A client that calls as sgl-router does gets each engine's cached tokens, also after processes were killed.
 
-sgl-router has no package. The client follows the source that docs/guides/integrations/sgl-router.md names, and does not
+sgl-router has no package. The client follows the source that loadtest/live/README.md names, and does not
 use our `.proto` file.
 """
 

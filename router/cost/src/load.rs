@@ -1,4 +1,6 @@
 //! How busy an endpoint is: by its metrics, and by the requests that pickers have sent it.
+//!
+//! An engine that reports no cache usage is assumed to have an empty cache.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //!
 //! The predicted wait covers earlier prompts, room in the batch and the KV cache, prefill engines,
 //! and the requests that are ahead in the queues of all pickers.
+//!
+//! A request that waits for its tenant's limit or for admission by cache is not refused in advance, but
+//! once its objective has passed.
 
 use std::time::Duration;
 

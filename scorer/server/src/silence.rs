@@ -13,6 +13,9 @@
 //! silence: once its events have evicted as many blocks as the index lists. An engine evicts its oldest
 //! blocks first, so the unreported ones are gone by then. Blocks that it evicted during the silence stay
 //! listed until a sweep, as they do for a scorer that started after the silence.
+//!
+//! SGLang with a hybrid model cannot be checked once the index lists blocks of it. Nor can an engine
+//! without a replay socket before its first message, but it is not `exact` until then.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! Compares the engines of all pools with the index, and says why each missing one is missing.
 //!
 //! The findings, the dashboard, the metric and the log all read this one comparison.
+//!
+//! A picker can route without events. So its engines are expected only once one of them publishes events or
+//! names a port for them. Decode engines, encode engines and those of a model without a KV cache are
+//! expected only if the index has routes to them. Workers and engines that have left the pool never are.
 
 mod cause;
 mod departures;

@@ -2,6 +2,9 @@
 //!
 //! The choice counts them as nearly a hit, for the reason at [`ATTENTION_ONLY_WEIGHT`]. The engine still
 //! computes their tokens, so predictions of time and the reported costs include that work.
+//!
+//! A prediction can still be too optimistic for a second prompt that arrives before the first one's first
+//! token, or just after it.
 
 use proto_model::ATTENTION_ONLY_WEIGHT;
 

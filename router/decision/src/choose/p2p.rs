@@ -2,6 +2,9 @@
 //!
 //! A source that does not answer delays the request by 30 s. So a source is skipped if its port refuses
 //! connections, or if the fetching engine itself may be the one that listens there.
+//!
+//! A source of another version must produce the same tokens for the prefix. A source with another model
+//! path is used only while no other healthy engine has the path of the fetching engine.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;

@@ -9,6 +9,8 @@
 //! Other pickers learn of a pending prefix by a speculative route, and of a confirmed one by an
 //! estimated route. The live view brings them a few of its keys sooner, and without a store.
 //! The next process reads confirmed prefixes from a [file](super::saved_prompts).
+//!
+//! An engine that leaves the pool and returns keeps its prefixes, unless its metrics show a restart.
 
 mod known;
 mod recipients;

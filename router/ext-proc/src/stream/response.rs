@@ -1,4 +1,7 @@
 //! The response's half of a stream: forward each part at once, and read its usage.
+//!
+//! The stream of a lost engine can be ended only if Envoy sends response bodies and names the engine that
+//! responds. A stream that a killed engine cuts off counts as cancelled.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,7 @@
 //! Decides when a request without a first token gives up on its engine.
+//!
+//! A slow engine keeps its request while it makes progress on others, because it may still be computing. So
+//! a request whose KV transfer hangs inside vLLM waits until vLLM's own timeout.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! That holds for a P2P fetch, and for a prefill engine whose connector returns no parameters, which
 //! may have written the prompt's blocks to a shared store or nowhere.
+//!
+//! The verdict is reliable only if vLLM has `--enable-prompt-tokens-details`. NIXL's prefills are not
+//! checked in this way, and a sidecar's transfers cannot be seen.
 
 use std::sync::Arc;
 use std::time::Duration;

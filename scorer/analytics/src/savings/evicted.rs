@@ -3,6 +3,10 @@
 //! Engines evict the least recently used block. So a cache of k times the size would hold today's
 //! blocks and the last k − 1 capacities of evicted ones. A block's position among those is its reuse
 //! distance. A sample by key keeps the distances in proportion.
+//!
+//! A block counts as evicted only when its last copy is gone. So the estimate omits blocks that a prefill
+//! engine evicts while a decode engine holds them, and blocks whose eviction was missed. With a hybrid
+//! model, it assumes that an evicted block would have had the state or window that a hit needs.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};

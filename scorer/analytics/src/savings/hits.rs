@@ -1,5 +1,15 @@
 //! Splits the cache hit rate by its source: hits that engines reported, hits predicted from KV
 //! events, and estimated hits.
+//!
+//! A request has the first of these that applies:
+//!
+//! - *Reported*: its response has `usage` with cached tokens.
+//! - *Predicted*: its engine is `exact` or learned, and KV events confirm that the engine has the blocks.
+//! - *Reported* by the engines' counters, less the requests above. Their hit rate is only an *estimate* if the
+//!   counters do not match the finished requests, as when other clients use the engine.
+//! - *Estimated* from the prompts that were sent to the engine before, or from events that give only a bound.
+//!
+//! In the mode `load` nothing is predicted, so a request counts only if its engine reports cached tokens.
 
 use proto_api::v1::RequestTokens;
 use serde::{Deserialize, Serialize};

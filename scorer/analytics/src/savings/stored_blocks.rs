@@ -8,6 +8,9 @@
 //!
 //! A hybrid model's engine computes attention blocks again if it lacks a state or a window after them.
 //! Deltas report only a block's first copy, so that work is not counted, and the report says so.
+//!
+//! A copy with another block size is not recognized, and blocks that LMCache loads count as computed. A
+//! block counts as held by another engine even if that engine lacks the state or window.
 
 use std::borrow::Cow;
 use std::sync::Arc;

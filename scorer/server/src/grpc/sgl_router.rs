@@ -1,4 +1,4 @@
-//! sgl-router's `kv_indexer.v1.KVIndexer`. `docs/guides/integrations/sgl-router.md` names the source
+//! sgl-router's `kv_indexer.v1.KVIndexer`. `loadtest/live/README.md` names the source
 //! that this follows.
 
 use std::sync::Arc;

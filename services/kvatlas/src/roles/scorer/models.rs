@@ -1,4 +1,6 @@
 //! Waits for a scorer's tokenizers, and gives it the reloaded section `models`.
+//!
+//! A further change of `models` waits until the tokenizers of the previous change have loaded.
 
 use std::sync::Arc;
 use std::thread;
