@@ -146,12 +146,14 @@ groups:
     labels: {severity: warning, part: index}
     annotations:
       summary: The index of a scorer has reached scorer.index_memory. Raise the scorers' memory limit, or that setting.
-  # After a scale to zero, the index has only unheard engines too, but none counts as lost.
+  # A scorer without its store has only unheard engines too. So has any scorer after a scale to zero,
+  # but then none counts as lost.
   # The `or` holds after ingest.forget_after has emptied the index.
   - alert: KVAtlasNoEvents
     expr: >-
       max(kvatlas_scorer_unheard_publishers{job="kvatlas"} > 0
       and kvatlas_scorer_unheard_publishers{job="kvatlas"} >= kvatlas_scorer_publishers{job="kvatlas"}
+      unless kvatlas_scorer_live{job="kvatlas"} == 0
       unless ignoring (cluster) kvatlas_scorer_lost_publishers{job="kvatlas"} == 0)
       or max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
       and max(kvatlas_scorer_publishers{job="kvatlas"}) == 0 and max(max_over_time(kvatlas_scorer_publishers{job="kvatlas"}[1d])) > 0

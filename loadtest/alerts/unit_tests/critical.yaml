@@ -101,6 +101,16 @@ tests:
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
 
+- name: one scorer that is cut off from the store does not speak for the ingestors
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_live{job="kvatlas",pod="s"}', values: 1 0x9}
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x10}
+  - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
+  - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
+  alert_rule_test:
+  - {eval_time: 10m, alertname: KVAtlasNoEvents}
+
 - name: engines that have never sent events are a warning, and no outage
   interval: 1m
   input_series:

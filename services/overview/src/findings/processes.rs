@@ -137,7 +137,7 @@ fn has_vanished(process: &ClusterProcess) -> Diagnosis {
         level: Level::Warning,
         part: Part::Processes,
         subject: format!("{} {}", identity.role, identity.name),
-        seen: "it has vanished without shutting down: it crashed, was killed, or lost its \
+        seen: "it has vanished without shutting down: it crashed, was killed, hangs, or lost its \
                connection"
             .to_owned(),
         expected: "a process that reports to the scorers until it is told to stop".to_owned(),
