@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use loadtest_testbed::blocking::{RunningKvatlas, block_on, free_port, wait_for};
-use loadtest_testbed::{Port, Role, redis_store};
+use loadtest_testbed::{Certificates, Port, Role, redis_store};
 
 use crate::gateway::engine;
 use crate::programs::{curl, prepare, run, start, testbed, text};
@@ -102,8 +102,10 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         lint(&text);
         text
     });
+    let of_tls = metrics_after_a_failed_handshake();
     let is_there = |name: &str| {
-        let mut lines = metrics.iter().flat_map(|text| text.lines());
+        let all = metrics.iter().chain([&of_tls]);
+        let mut lines = all.flat_map(|text| text.lines());
         lines.any(|line| {
             let rest = line.strip_prefix(name);
             rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
@@ -126,6 +128,22 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         let missing: Vec<_> = names.into_iter().filter(|name| !is_there(name)).collect();
         assert!(missing.is_empty(), "{file}: no process has {missing:?}");
     }
+}
+
+fn metrics_after_a_failed_handshake() -> String {
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificates = Certificates::make(folder.path()).expect("certificates");
+    let mut server = prepare(Role::Standalone, &[]);
+    server.settings["access"] = certificates.section(Certificates::NODE);
+    let with_tls = RunningKvatlas::start(server);
+    let url = with_tls.http() + "/metrics";
+
+    // curl does not know the certificate authority.
+    assert_eq!(curl(&url, &[]).0, 0);
+    wait_for("the handshake's series", || {
+        let (_, metrics) = curl(&url, &["--insecure"]);
+        Some(metrics).filter(|text| text.contains(r#"reason="rejected""#))
+    })
 }
 
 /// Prometheus' own rules for names, units and help.
