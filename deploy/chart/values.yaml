@@ -26,7 +26,7 @@ provider: none
 modelServers:
   matchLabels: {}             # required, such as {app: vllm-qwen3-32b}
   targetPorts: [8000]
-  # For engines that serve HTTPS (docs/guides/deploy/security.md#connect-to-engines-over-tls).
+  # For engines that serve HTTPS (docs/guides/engines/tls.md).
   tls:
     enabled: false
     # A name in every engine's certificate. Default: the pod's IP address, or RELEASE-engines with `discovery: dns`.
@@ -45,7 +45,7 @@ modelServers:
 # How engines are discovered.
 # pods: the ready pods with the labels above, from the Kubernetes API. Needs no CRD.
 # kubernetes: the pods of the InferencePool, and the pool's models and objectives
-# (docs/guides/deploy/envoy.md#manifests).
+# (docs/reference/api/endpoint-picker.md#manifests).
 # dns: the same pods through a headless Service. Needs no RBAC, but sees changes up to 35 s late.
 # Empty: kubernetes for a picker, otherwise pods.
 discovery: ""
@@ -185,7 +185,7 @@ access:
   # With false, a drain reaches all pickers only if config.epp.operator_networks has the pods' network.
   enabled: true
   # The chart generates the certificate and tokens once, and keeps them in the Secret RELEASE-access.
-  # To use your own, name a Secret of the same form (docs/guides/deploy/security.md#secure-a-helm-release).
+  # To use your own, name a Secret of the same form (docs/guides/deploy/secure-helm.md).
   secret: ""
   # Where the chart cannot see that Secret, a Job can fill it once. null uses the Job under Argo CD.
   # Set true with `helm template` (docs/reference/helm-chart.md#argo-cd-and-helm-template).

@@ -4,7 +4,7 @@
 #   kvatlas scorer   --config redis.yaml
 #
 # The server needs `maxmemory-policy noeviction` and an append-only file; see
-# docs/guides/operate/store.md.
+# docs/guides/deploy/redis.md.
 cluster: default
 store:
   backend: redis

@@ -1,5 +1,5 @@
 # Restores a backup into the volume of store node 1 of the release `qwen`
-# (docs/guides/operate/store.md#restore-a-backup-on-kubernetes).
+# (docs/guides/operate/backup.md#restore-a-backup-on-kubernetes).
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
 {{- /*
-The credentials belong to the operator, who edits them (docs/guides/deploy/security.md). A rollback
+The credentials belong to the operator, who edits them (docs/guides/deploy/secure-helm.md). A rollback
 applies an old manifest, so Helm creates them by hooks, which are rendered only while their Secret is absent.
 */}}
 {{- if include "kvatlas.generatesAccess" . }}

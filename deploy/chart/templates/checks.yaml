@@ -116,7 +116,7 @@
 {{- $domain := include "kvatlas.storeDomain" $ }}
 {{- $certificate := index (b64dec . | splitList "-----") 2 | nospace | b64dec }}
 {{- if not (contains $domain $certificate) }}
-{{- fail (printf "stores needs the name *.%s in the certificate of the Secret %s; renew it with that name (docs/guides/deploy/security.md#renew-the-generated-certificate)" $domain (include "kvatlas.access" $)) }}
+{{- fail (printf "stores needs the name *.%s in the certificate of the Secret %s; renew it with that name (docs/guides/deploy/secure-helm.md#renew-the-generated-certificate)" $domain (include "kvatlas.access" $)) }}
 {{- end }}
 {{- end }}
 {{- range $stores }}

@@ -309,7 +309,7 @@ fn majority_advice(status: &ClusterStatus, down: &[NodeId]) -> String {
     format!(
         "{first_step} stop node {id} and recover from its data directory: kvatlas store recover \
          --from DIR --data NEW_DIR --node-id {id} --advertise {}. On Kubernetes, follow \
-         {GUIDE}#recover-from-a-lost-quorum instead",
+         docs/guides/operate/backup.md#recover-from-a-lost-quorum instead",
         node.address,
         id = node.node_id
     )

@@ -15,7 +15,7 @@
 //! the position in that engine's event stream. Headers are stored next to the stream, so that an
 //! append is checked and committed in one step.
 //!
-//! `stored` describes keys and formats. `docs/guides/operate/store.md` describes failures.
+//! `stored` describes keys and formats. `docs/guides/deploy/redis.md` describes failures.
 
 mod budget;
 mod checkpoint;

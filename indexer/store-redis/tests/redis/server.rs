@@ -79,9 +79,9 @@ async fn watches_end_with_the_reason_while_events_cannot_be_written() {
     assert!(reason.contains("0 of the 1 replicas"), "{reason}");
 }
 
-/// The user that `docs/guides/operate/store.md` creates, under the prefix of the tests.
+/// The user that `docs/guides/deploy/redis.md` creates, under the prefix of the tests.
 async fn documented_user(server: &Server, file: &Path, password: &str) -> RedisSettings {
-    let page = include_str!("../../../../docs/guides/operate/store.md");
+    let page = include_str!("../../../../docs/guides/deploy/redis.md");
     let rule = page
         .lines()
         .find(|line| line.starts_with("ACL SETUSER kvatlas"));

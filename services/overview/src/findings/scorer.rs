@@ -12,7 +12,7 @@ const CHECK_TOKENIZER: &str = "check that models[].source has the engines' token
     models[].chat_template and chat_template_kwargs equal the engines' own, and that models[].server names \
     no other version";
 
-const SEE_KNOWN_GAPS: &str = "see the known gaps in docs/guides/engines/kv-events.md";
+const SEE_KNOWN_GAPS: &str = "see the known gaps in docs/reference/kv-events.md";
 
 const FIX_ENGINES: &str = "fix the engines' error, so that they tokenize for KVAtlas";
 

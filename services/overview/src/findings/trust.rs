@@ -69,7 +69,7 @@ fn lack_of_trust(
         TrustReason::UnknownGroup => (
             "full attention, sliding windows, chunked attention or Mamba states",
             "hits may be shorter than predicted. Upgrade KVAtlas, and see the known gaps in the KV \
-             events guide",
+             events reference",
         ),
         TrustReason::MissingGroup => (
             "all of the engine's KV events, or the KV-cache groups of its model's other engines",
