@@ -162,7 +162,7 @@ gives "$account,access.secret=own" 'secret: {name: own}' '!clients.d'
 template_gives() {
   local printed
   printed="$("${HELM:-helm}" template q ../chart --show-only "templates/$1.yaml" \
-    ${KUBERNETES:+--kube-version "$KUBERNETES" --api-versions apps/v1/Deployment} \
+    ${KUBERNETES:+--kube-version "$KUBERNETES" --api-versions apps/v1/Deployment} --values "${VALUES:-/dev/null}" \
     --set image.repository=kvatlas,modelServers.matchLabels.app=engine,size=replicated,access.secret=own --set "$2")"
   expect_texts "$printed" "${@:2}"
 }
@@ -218,6 +218,7 @@ template_gives network-policy networkPolicy.operators=null \
 # Argo CD names the cluster's kinds, and gets the Job by default. Plain `helm template` gets the credentials.
 KUBERNETES=1.31.0 template_gives access access.secret= 'kind: Job'
 KUBERNETES=1.31.0 template_gives access access.secret=,access.job=false tls.key: '!kind: Job'
+VALUES=<(echo 'access: {job: "false"}') KUBERNETES=1.31.0 template_gives access access.secret= '!kind: Job'
 template_gives access access.secret= tls.key: '!kind: Job'
 
 # The objects that Argo CD compares: all but its hooks.

@@ -4,9 +4,8 @@ used if Helm was told the cluster's kinds, as by Argo CD. Plain `helm template` 
 credentials in its output: that output may be read for them, or be applied without the right to create Roles.
 */}}
 {{- define "kvatlas.usesAccessJob" -}}
-{{- if kindIs "bool" .Values.access.job }}
-{{- if .Values.access.job }}true{{ end }}
-{{- else if or .Values.access.job (.Capabilities.APIVersions.Has "apps/v1/Deployment") }}true{{ end }}
+{{- $isWanted := or .Values.access.job (.Capabilities.APIVersions.Has "apps/v1/Deployment") }}
+{{- if and $isWanted (ne (toString .Values.access.job) "false") }}true{{ end }}
 {{- end }}
 
 {{/*
