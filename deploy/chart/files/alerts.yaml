@@ -123,7 +123,7 @@ groups:
     annotations:
       summary: A scorer cannot read what a peer cluster has cached, so Score leaves its matches out. `kvatlas doctor` says why.
   # A scorer that follows several stores has a series for each, with the label `cluster`.
-  # The `or` holds when all scorers have ended, and other processes still run.
+  # The `or` holds for a day after all scorers have ended.
   - alert: KVAtlasScorerWithoutStore
     expr: >-
       min(max by (cluster) (kvatlas_scorer_live{job="kvatlas"})) == 0
@@ -186,14 +186,14 @@ groups:
       > (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[2m])) or vector(0))
       or (
       sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[2m])
-      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[2m]))
+      or rate(kvatlas_scorer_rejected_handshakes_total{job="kvatlas"}[2m]))
       > 1.5 * (sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result=~"invalid_argument|too_large|unauthenticated|permission_denied"}[5m] offset 5m)
-      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[5m] offset 5m)) or vector(0))
+      or rate(kvatlas_scorer_rejected_handshakes_total{job="kvatlas"}[5m] offset 5m)) or vector(0))
       and on () (sum(increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[7m])) > 3
       or sum((kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 7m)
       and ignoring (rpc, result) up{job="kvatlas"} offset 7m) > 3)
       or sum(rate(kvatlas_scorer_requests_total{job="kvatlas",result!="ok"}[10m])
-      or rate(kvatlas_tls_handshake_failures_total{job="kvatlas",reason="rejected"}[10m])) > 0
+      or rate(kvatlas_scorer_rejected_handshakes_total{job="kvatlas"}[10m])) > 0
       and on () ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}
       ) unless on () (increase(kvatlas_scorer_requests_total{job="kvatlas",result="ok"}[2m]) > 0
       or kvatlas_scorer_requests_total{job="kvatlas",result="ok"} unless kvatlas_scorer_requests_total{job="kvatlas",result="ok"} offset 2m

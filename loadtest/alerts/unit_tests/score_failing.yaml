@@ -55,10 +55,19 @@ tests:
   interval: 1m
   input_series:
   - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+100x10 1000x19}
-  - {series: 'kvatlas_tls_handshake_failures_total{job="kvatlas",pod="a",reason="rejected"}', values: _x11 5+5x19}
+  - {series: 'kvatlas_scorer_rejected_handshakes_total{job="kvatlas",pod="a"}', values: 0x10 5+5x19}
   alert_rule_test:
   - {eval_time: 15m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
   - {eval_time: 30m, alertname: KVAtlasScoreFailing, exp_alerts: [{exp_labels: {severity: critical, part: calls}}]}
+
+- name: handshakes that a gateway rejects while the scorers are idle wake nobody
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_requests_total{job="kvatlas",pod="a",rpc="score",result="ok"}', values: 0+100x10 1000x19}
+  - {series: 'kvatlas_scorer_rejected_handshakes_total{job="kvatlas",pod="a"}', values: 0x30}
+  - {series: 'kvatlas_tls_handshake_failures_total{job="kvatlas",pod="gateway",reason="rejected"}', values: _x11 5+5x19}
+  promql_expr_test:
+  - {eval_time: 30m, expr: 'max_over_time(ALERTS{alertname="KVAtlasScoreFailing",alertstate="firing"}[30m])', exp_samples: []}
 
 - name: a revoked token is critical beside a stranger
   interval: 1m

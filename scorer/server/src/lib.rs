@@ -88,7 +88,7 @@ pub use peers::{
     GatewaySampleSource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleDensity,
     SampleFailure, SampleSource, ScorerSampleSource, SilentAndDepartedEngines, follow_peer,
 };
-pub use query_totals::{LastFailure, QueryTotals};
+pub use query_totals::{QueryTotals, TypicalFailure};
 pub use routes::{RouteWriterTask, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;

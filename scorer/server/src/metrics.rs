@@ -11,7 +11,7 @@ use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels
 use parking_lot::Mutex;
 use scorer_analytics::SavingsTally;
 
-use crate::query_totals::{LastFailure, PrevailingFailure, QueryTotals};
+use crate::query_totals::{PrevailingFailure, QueryTotals, TypicalFailure};
 
 /// From 50 microseconds, the cost of a short lookup, to 10 seconds.
 const LATENCY_SECONDS: [f64; 14] = [
@@ -96,6 +96,7 @@ pub struct ScorerMetrics {
     matched_ratio: Histogram,
     in_flight: Gauge,
     panics: Counter,
+    rejected_handshakes: Counter,
     pub(crate) engine_prompts: Counters<1>,
     totals: Arc<Mutex<QueryTotals>>,
     failure: Arc<Mutex<PrevailingFailure>>,
@@ -140,6 +141,10 @@ impl Default for ScorerMetrics {
                 "kvatlas_scorer_panics",
                 "Queries that ended in a panic, which is a bug in KVAtlas",
             ),
+            rejected_handshakes: registry.declare(
+                "kvatlas_scorer_rejected_handshakes",
+                "Rejected TLS handshakes that count as failed queries. Those at a gateway do not",
+            ),
             engine_prompts: registry.declare(
                 "kvatlas_scorer_engine_prompts",
                 "Prompts whose token ids a query needed from an engine, by result",
@@ -178,13 +183,19 @@ impl ScorerMetrics {
         self.panics.inc();
     }
 
+    /// `total` counts from the start of the process.
+    pub fn set_rejected_handshakes(&self, total: u64) {
+        let counter = &self.rejected_handshakes;
+        counter.inc_by(total.saturating_sub(counter.get()));
+    }
+
     /// The sums of all queries since the start.
     pub fn totals(&self) -> QueryTotals {
         self.totals.lock().clone()
     }
 
     /// A recent and typical one of the calls that [`QueryTotals::faults`] counts.
-    pub fn last_failure(&self) -> Option<LastFailure> {
+    pub fn typical_failure(&self) -> Option<TypicalFailure> {
         self.failure.lock().last.clone()
     }
 

@@ -18,13 +18,13 @@ const REASON_CHARS_MAX: usize = 400;
 
 /// What operators are told about failing calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastFailure {
+pub struct TypicalFailure {
     pub status: u16,
     pub reason: String,
     pub caller: Option<IpAddr>,
 }
 
-impl LastFailure {
+impl TypicalFailure {
     fn of(call: FailedCall<'_>) -> Self {
         let code = error_code(call.status);
         Self {
@@ -38,7 +38,7 @@ impl LastFailure {
 /// Keeps the last failure with the status that most recent failures have (Boyer and Moore's majority vote).
 #[derive(Debug, Default)]
 pub(crate) struct PrevailingFailure {
-    pub(crate) last: Option<LastFailure>,
+    pub(crate) last: Option<TypicalFailure>,
     lead: u32,
 }
 
@@ -55,7 +55,7 @@ impl PrevailingFailure {
             self.lead -= 1;
         } else {
             self.lead = Self::LEAD_MAX.min(self.lead + 1);
-            self.last = Some(LastFailure::of(call));
+            self.last = Some(TypicalFailure::of(call));
         }
     }
 }

@@ -328,7 +328,8 @@ impl Overview {
                     "gateway" => RejectedHandshakes::default(),
                     _ => rejected_handshakes(),
                 };
-                failing_calls.note(totals, scorer.metrics().last_failure(), handshakes);
+                scorer.metrics().set_rejected_handshakes(handshakes.count);
+                failing_calls.note(totals, scorer.metrics().typical_failure(), handshakes);
             }
 
             let processes = self.processes(None).await;

@@ -102,10 +102,8 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         lint(&text);
         text
     });
-    let of_tls = metrics_after_a_failed_handshake();
     let is_there = |name: &str| {
-        let all = metrics.iter().chain([&of_tls]);
-        let mut lines = all.flat_map(|text| text.lines());
+        let mut lines = metrics.iter().flat_map(|text| text.lines());
         lines.any(|line| {
             let rest = line.strip_prefix(name);
             rest.is_some_and(|rest| rest.starts_with(['{', ' ']))
@@ -130,7 +128,8 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
     }
 }
 
-fn metrics_after_a_failed_handshake() -> String {
+#[test]
+fn scorer_counts_a_rejected_handshake_for_the_alert() {
     let folder = tempfile::tempdir().expect("a folder");
     let certificates = Certificates::make(folder.path()).expect("certificates");
     let mut server = prepare(Role::Standalone, &[]);
@@ -140,10 +139,12 @@ fn metrics_after_a_failed_handshake() -> String {
 
     // curl does not know the certificate authority.
     assert_eq!(curl(&url, &[]).0, 0);
-    wait_for("the handshake's series", || {
+    wait_for("the handshake's count", || {
         let (_, metrics) = curl(&url, &["--insecure"]);
-        Some(metrics).filter(|text| text.contains(r#"reason="rejected""#))
-    })
+        let mut lines = metrics.lines();
+        let is_counted = lines.any(|line| line == "kvatlas_scorer_rejected_handshakes_total 1");
+        is_counted.then_some(())
+    });
 }
 
 /// Prometheus' own rules for names, units and help.

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use common_server::tls::RejectedHandshakes;
 use scorer_analytics::history::SAMPLE_S;
-use scorer_server::{LastFailure, QueryTotals};
+use scorer_server::{QueryTotals, TypicalFailure};
 
 /// The chart's alerts have the same threshold.
 const FAILING_SHARE_MAX: f64 = 0.05;
@@ -21,6 +21,9 @@ const FAILING_SAMPLES_MIN: usize = 4;
 
 /// The finding ends when nobody has called for this long.
 const IDLE_S_MAX: u64 = 60;
+
+/// Failures that are further apart do not add up.
+const PAUSE_S_MAX: u64 = 3600;
 
 /// The status that NGINX logs for a rejected TLS handshake.
 const REJECTED_HANDSHAKE: u16 = 495;
@@ -43,7 +46,7 @@ impl FailingCallsCheck {
     pub(crate) fn note(
         &mut self,
         mut totals: QueryTotals,
-        last: Option<LastFailure>,
+        of_calls: Option<TypicalFailure>,
         handshakes: RejectedHandshakes,
     ) {
         totals.calls += handshakes.count;
@@ -60,7 +63,7 @@ impl FailingCallsCheck {
         let typical = if self.is_about_handshakes {
             Some(as_failure(handshakes))
         } else {
-            last
+            of_calls
         };
         let finding = typical.and_then(|failure| self.diagnose(&failure));
         self.found.set(Vec::from_iter(finding));
@@ -76,7 +79,8 @@ impl FailingCallsCheck {
         }
 
         // A job that calls in bursts adds up its samples, unless it has been mended in between.
-        if self.idle_s > IDLE_S_MAX && gained.faults() == 0 {
+        let is_mended = self.idle_s > IDLE_S_MAX && gained.faults() == 0;
+        if is_mended || self.idle_s > PAUSE_S_MAX {
             self.samples.clear();
         }
         self.idle_s = 0;
@@ -86,7 +90,7 @@ impl FailingCallsCheck {
         self.samples.push_back(gained);
     }
 
-    fn diagnose(&self, last: &LastFailure) -> Option<Diagnosis> {
+    fn diagnose(&self, typical: &TypicalFailure) -> Option<Diagnosis> {
         let failing_samples = self.samples.iter().filter(|sample| sample.faults() > 0);
         let calls: u64 = self.samples.iter().map(|sample| sample.calls).sum();
         let faults: u64 = self.samples.iter().map(QueryTotals::faults).sum();
@@ -98,7 +102,7 @@ impl FailingCallsCheck {
             return None;
         }
 
-        let caller = match last.caller {
+        let caller = match typical.caller {
             Some(address) => address.to_string(),
             None => "this process's picker".to_owned(),
         };
@@ -113,16 +117,16 @@ impl FailingCallsCheck {
             seen: format!(
                 "{:.0} % of the calls fail. A recent one came from {caller}, and ended with {}",
                 100.0 * share,
-                last.reason
+                typical.reason
             ),
             expected: "an answer to every call".to_owned(),
-            advice: advice_for(last.status).to_owned(),
+            advice: advice_for(typical.status).to_owned(),
         })
     }
 }
 
-fn as_failure(handshakes: RejectedHandshakes) -> LastFailure {
-    LastFailure {
+fn as_failure(handshakes: RejectedHandshakes) -> TypicalFailure {
+    TypicalFailure {
         status: REJECTED_HANDSHAKE,
         reason: format!("a rejected TLS handshake: {}", handshakes.last_error),
         caller: handshakes.last_client,
@@ -178,7 +182,7 @@ mod tests {
         }
         check.add_sample(totals);
 
-        check.diagnose(&LastFailure {
+        check.diagnose(&TypicalFailure {
             status: 404,
             reason: "not_found: no model org/other".to_owned(),
             caller: Some([10, 0, 0, 7].into()),
@@ -238,6 +242,18 @@ mod tests {
 
         assert_eq!(found, [false, false, false, true]);
         assert!(!burst(50, &[]));
+    }
+
+    #[test]
+    fn failing_calls_hours_apart_are_no_finding() {
+        let mut check = FailingCallsCheck::default();
+
+        for _ in 0..SAMPLES {
+            for _ in 0..=PAUSE_S_MAX / SAMPLE_S {
+                sample(&mut check, 0, &[]);
+            }
+            assert_eq!(sample(&mut check, 0, &[(404, SCHEDULER)]), None);
+        }
     }
 
     #[test]
