@@ -13,7 +13,7 @@
 #   lasting-fault
 #   other-failures           the other scenarios that ./test.sh leaves out, in turn, for KVATLAS_MINUTES
 #   upgrade                  rolling upgrades and rollbacks, for KVATLAS_MINUTES, from the git revision
-#                            KVATLAS_PREVIOUS_RELEASE (default: the last release's tag)
+#                            KVATLAS_PREVIOUS_RELEASE (default: the last release)
 #   clients                  the client suite, once
 #
 # Without arguments, all parts run. A part that fails does not stop the others.
@@ -155,10 +155,16 @@ play_failures() {
   done
 }
 
+# Without a tag, the commit that set the version stands for the release.
+find_previous_release() {
+  git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null ||
+    git log -1 --format=%H -G'^version = ' HEAD^ -- Cargo.toml
+}
+
 build_previous_release() {
   local source="$target/nightly/previous-source" revision="${KVATLAS_PREVIOUS_RELEASE:-}"
-  if [ -z "$revision" ] && ! revision="$(git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^)"; then
-    echo "no tag of a release found; run git fetch --tags, or set KVATLAS_PREVIOUS_RELEASE to a commit" >&2
+  if [ -z "$revision" ] && ! revision="$(find_previous_release)"; then
+    echo "no earlier release found; run git fetch --unshallow --tags, or set KVATLAS_PREVIOUS_RELEASE to a commit" >&2
     return 1
   fi
 
