@@ -1,5 +1,5 @@
 //! Several clusters: the peers of this cluster, the load that clusters report to each other, the
-//! clusters that a request may go to, and circles of gateways.
+//! clusters that a request may go to, and loops of gateways.
 
 mod addresses;
 mod allowed;

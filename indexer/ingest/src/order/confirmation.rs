@@ -21,7 +21,7 @@ pub(super) struct Confirmation {
     /// The newest sign of life at which nothing was left to append.
     caught_up: Option<Instant>,
     /// The command in flight, unless a connection has come since it was taken.
-    taken: Option<InFlightFreshnessConfirmation>,
+    taken: Option<InFlight>,
     /// Whether the replay for this connection has failed, and no live message has come since.
     pub(super) lacks_replay: bool,
     /// The newest live message, if it was dropped.
@@ -29,7 +29,7 @@ pub(super) struct Confirmation {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct InFlightFreshnessConfirmation {
+struct InFlight {
     /// The time that its success confirms; `None` if other work was left.
     confirms: Option<Instant>,
     /// Whether it has only messages that continue the stored ones.
@@ -154,7 +154,7 @@ impl Sequencer {
             .is_some_and(|first| self.continues_store(first));
 
         let is_last = self.ready.is_empty() && self.has_whole_stream();
-        self.confirmation.taken = Some(InFlightFreshnessConfirmation {
+        self.confirmation.taken = Some(InFlight {
             confirms: self.confirmation.received.filter(|_| is_last),
             is_in_order: begins_in_order && messages.windows(2).all(is_next),
         });

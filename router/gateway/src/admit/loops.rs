@@ -13,8 +13,8 @@ pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-kvatlas-via
 const DEAD_ENDS_MAX: usize = 4_096;
 
 pub(crate) struct LoopGuard {
-    /// The numbers of requests that have found only a circle behind this gateway. Every gateway tries several
-    /// endpoints, so a request would otherwise pass the replicas of a circle in every order.
+    /// The numbers of requests that have found only a loop behind this gateway. Every gateway tries several
+    /// endpoints, so a request would otherwise pass the replicas of a loop in every order.
     dead_ends: Cache<u64, ()>,
 }
 

@@ -3,7 +3,6 @@
 mod adapters;
 mod administration;
 mod canary;
-mod circles;
 mod disaggregated;
 mod engine_faults;
 mod fleet;
@@ -11,6 +10,7 @@ mod guard;
 mod kept_adapters;
 mod leaving;
 mod limits;
+mod loops;
 mod peer_addresses;
 mod peer_faults;
 mod peer_limits;

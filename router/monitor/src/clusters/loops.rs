@@ -2,7 +2,7 @@
 //!
 //! A gateway may be another's endpoint. Its answer at `/health` names the gateways on its shortest way to
 //! an engine. A gateway that finds itself among them does not count that endpoint for its own health, so a
-//! circle without engines cannot keep itself healthy.
+//! loop without engines cannot keep itself healthy.
 
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -103,7 +103,7 @@ impl Engines {
             .min_by_key(|chain| chain.0.len())
     }
 
-    pub(crate) fn circle_finding(&self) -> Option<Diagnosis> {
+    pub(crate) fn loop_finding(&self) -> Option<Diagnosis> {
         let snapshot = self.current();
         let seen = if let Some(engine) = snapshot.engines.iter().find(|engine| engine.leads_back())
         {

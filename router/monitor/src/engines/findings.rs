@@ -66,7 +66,7 @@ impl Engines {
         }
         let merged = by_subject.into_values().filter_map(merged);
         merged
-            .chain(self.circle_finding())
+            .chain(self.loop_finding())
             .chain(unlisted_target(&snapshot))
             .collect()
     }

@@ -161,7 +161,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
             subject,
             seen: format!("{url} has neither a list of models nor metrics"),
             expected: "an inference engine".to_owned(),
-            advice: "check the port; gateway.engine_key names the engines' API key".to_owned(),
+            advice: "check the port; epp.scrape.key_file names the engines' API key".to_owned(),
         });
     }
 
