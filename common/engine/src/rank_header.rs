@@ -1,4 +1,6 @@
 //! Which releases of an engine obey `x-data-parallel-rank`, by route.
+//!
+//! An engine of unknown version is assumed to obey the header.
 
 use std::fmt;
 

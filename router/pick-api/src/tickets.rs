@@ -1,5 +1,8 @@
 //! Tracks the in-flight requests that `Pick` has placed. The caller gets a ticket for each request,
 //! which stays open until the caller reports the request's end or the ticket expires.
+//!
+//! When a ticket expires, its prompt is assumed to be computed. A request that is still running
+//! continues to show in the engine's metrics.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -11,6 +11,8 @@
 //! Neither is a longer hit without a new block, at an engine whose events were missed. Only a new block
 //! could link its prompt. Nor is an adapter's shorter hit, because events do not show that an adapter was
 //! replaced under its name.
+//!
+//! The hit of a prompt of token IDs is not compared.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

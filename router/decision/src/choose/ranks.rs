@@ -3,6 +3,9 @@
 //! Naming a rank switches the engine's own balancing off, so it is named only where the picker knows
 //! more than the engine. Older engines ignore the name on some routes. Their ranks are candidates all the
 //! same, so that a conversation stays with the engine, but the engine chooses among them.
+//!
+//! Every rank of a multi-node engine gets requests, even if its metrics or events are missing. A
+//! rank whose load is unknown counts as being as busy as the others.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -3,6 +3,8 @@
 //! vLLM lets a later request name such an item without its data. Any other engine refuses that request,
 //! so this is a filter and not a cost. No event tells when an engine evicts an item. The client then sends
 //! the data again, which is why the newest recipient comes first.
+//!
+//! The pickers of a pool share this memory, and it ends when the last picker stops.
 
 use std::mem::take;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //!
 //! llama-server's `/v1/stream`, `/v1/streams/lookup` and `/v1/chat/completions/control` count as
 //! administration, because they can reach any client's response.
+//!
+//! A path gets 400 if it contains a control character or a backslash, is escaped twice, or is
+//! longer than `PATH_BYTES_MAX`.
 
 use std::iter;
 

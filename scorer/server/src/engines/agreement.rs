@@ -1,5 +1,10 @@
 //! Tracks whether the scorer tokenizes prompts as the engines do, by model, API and rendering (an
 //! engine's rules and chat template). Where they disagree, matches are treated as suspect.
+//!
+//! A finding about cache hits or about a sampled request also ends when the model's tokenizer or
+//! chat template changes.
+//!
+//! Other hits do not prove another tokenizer, so the finding names it only as the likeliest cause.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

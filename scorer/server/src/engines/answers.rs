@@ -1,5 +1,9 @@
 //! Tracks whether engines answer the scorer's tokenize requests, for `kvatlas doctor` and the log.
 //! Engines that render prompts alike share one record.
+//!
+//! A finding about an engine's missing route ends when that engine restarts. Outside a pool, the
+//! scorer notices the restart at the engine's next KV event, and otherwise forgets the failure
+//! within 10 minutes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

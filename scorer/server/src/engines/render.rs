@@ -6,6 +6,11 @@
 //!
 //! SGLang's `/tokenize` drops a tool's null fields and adds them again after the others, which its
 //! other routes do not. No request avoids that.
+//!
+//! The order of null fields affects a Responses request whose tool lacks a `description` or
+//! `parameters`, and a chat in which one of them is `null`. The scorer therefore keeps its own
+//! tokens for such a request, with the trust `suspect` if a probe differs. Without a tokenizer, the
+//! request matches only up to that tool.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
