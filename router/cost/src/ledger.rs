@@ -8,6 +8,9 @@
 //! Exchanging totals for each engine would not work. A conversation's turns come through different pickers, and
 //! each turn must replace the context of the one before. Nor would totals be less traffic: an engine's load
 //! changes less often than updates are sent.
+//!
+//! The engines' metrics lag behind their real load. A picker therefore also counts the requests in
+//! flight, and the conversations that are likely to continue.
 
 mod other_parts;
 mod own_part;

@@ -14,6 +14,9 @@
 //! Lower priorities leave a tenth of an engine's batch, and at least one place, to a higher
 //! priority. That reserve lasts for a minute. It starts when the engine receives such a request, or
 //! cannot meet such a request's TTFT objective.
+//!
+//! With flow control and disaggregated prefill, a prompt above `epp.prefill_threshold` also waits
+//! while all prefill engines are saturated, even if most of it is cached.
 
 mod cache_room;
 mod dispatch;

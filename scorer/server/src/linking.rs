@@ -13,6 +13,12 @@
 //! A question comes after its prompt was scored, so a query leaves its prompt in the inbox instead of
 //! dropping it. Everything else happens in the background, within a budget, and only while a question
 //! is open. `proto_model::linking` has the hashing.
+//!
+//! Events do not show where the tails of `--prefix-match-unit` lie in their prompt, nor the blocks
+//! of a model without full attention. A scorer finds these blocks as it links missing ones, with up
+//! to a quarter of a core. While it cannot, predictions omit them and the trust is `partial`. If so
+//! many wait that the store drops some, the trust stays `partial` until the engine restarts or
+//! clears its cache.
 
 mod budget;
 mod findings;

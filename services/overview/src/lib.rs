@@ -5,6 +5,9 @@
 //!  every process ── its status, when it changes ──▶ every scorer: the sum of all statuses
 //!  page, commands ──▶ any process ── relay ───────▶ one scorer
 //! ```
+//!
+//! A change of a process's state takes about a second to appear at the other processes, and several
+//! seconds in a large pool.
 
 mod cluster;
 mod comparison;

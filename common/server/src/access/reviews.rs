@@ -3,6 +3,8 @@
 //! Each token has a task that reviews it, and calls only read the last verdict. So a call waits for
 //! the API server only if its token is new. The task also renews the review while the client is idle.
 //! Otherwise the client's next call would have to wait, or to pass with a revoked token.
+//!
+//! A process remembers at most `TOKENS_MAX` tokens, in memory only.
 
 use std::collections::HashMap;
 use std::sync::Arc;
