@@ -1,5 +1,8 @@
 //! `kvatlas why`: the candidates, the choice and the outcome of a routed request. Every scorer
 //! keeps the latest decisions of all pickers.
+//!
+//! An engine that has a name of its own in the pool appears under that name, as on the dashboard.
+//! `--json` always has addresses.
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! `kvatlas endpoints`, `kvatlas doctor` and the dashboard all take their words from here. Learning is
 //! the usual state after an installation, so it is no finding.
+//!
+//! The listed blocks are those on the GPU. The cache's size comes from the engine's metrics, and is
+//! left out where it is unknown.
 
 use std::collections::BTreeMap;
 

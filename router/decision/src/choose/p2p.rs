@@ -5,6 +5,9 @@
 //!
 //! A source of another version must produce the same tokens for the prefix. A source with another model
 //! path is used only while no other healthy engine has the path of the fetching engine.
+//!
+//! vLLM 0.32 can fail its next handshake with a source that was frozen or has restarted. The
+//! gateway then retries without a source after 8 s.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;

@@ -1,5 +1,11 @@
 //! sgl-router's `kv_indexer.v1.KVIndexer`. `loadtest/live/README.md` names the source
 //! that this follows.
+//!
+//! Each data-parallel rank has a match of its own, and the router takes an engine's longest. A
+//! request that reaches another rank gets a shorter hit.
+//!
+//! The dashboard counts these calls, but no matched share, because a call does not give the
+//! prompt's length.
 
 use std::sync::Arc;
 

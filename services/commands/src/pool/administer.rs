@@ -1,4 +1,8 @@
 //! The commands of `kvatlas pool` that administer engines.
+//!
+//! `load-adapter` prints how to replace an adapter if the index shows that an engine has cached
+//! prompts under the adapter's name before. For that check, the command must reach a scorer's gRPC
+//! port.
 
 use std::process::ExitCode;
 use std::time::Duration;
