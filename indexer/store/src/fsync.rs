@@ -1,4 +1,6 @@
 //! How long a store's writes take to become durable: the metric, and the finding about a slow disk.
+//!
+//! A single stall does not make a disk slow, unless the stall is still going on after 2 s.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -5,6 +5,8 @@
 //! A picker can route without events. So its engines are expected only once one of them publishes events or
 //! names a port for them. Decode engines, encode engines and those of a model without a KV cache are
 //! expected only if the index has routes to them. Workers and engines that have left the pool never are.
+//!
+//! No events are expected from drained engines, llama.cpp, Ollama or TensorRT-LLM.
 
 mod cause;
 mod departures;

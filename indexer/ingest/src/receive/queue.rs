@@ -8,8 +8,6 @@
 //!
 //! Engines behind a relay have one connection, and so one share. Replays have no share. Messages
 //! that wait in a socket when their engine reconnects are fetched by replay, or are lost.
-//!
-//! A flood of events from one engine waits in that engine's socket, and hardly delays the others.
 
 use std::cell::Cell;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Turns a peer cluster into a routing candidate, with the load of its average engine and the round-trip time.
+//!
+//! Behind an Envoy without a fallback, as with `ORIGINAL_DST`, requests to a failed peer return
+//! errors for up to half a second.
 
 use proto_api::v1;
 use router_cost::{Candidate, Load};

@@ -1,4 +1,7 @@
 //! Decides what to do while an engine sends nothing: send the client a keep-alive comment, or end the response.
+//!
+//! The waits for a lost engine do not apply to a chained gateway that has closed its port to shut
+//! down. If that gateway then freezes, only `gateway.silence_timeout` ends its requests.
 
 use std::task::{Context, Poll, ready};
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Scrapes one engine's metrics, unless another picker scrapes it.
+//!
+//! An engine whose metrics are slow is scraped less often.
 
 use std::error::Error;
 use std::ops::Range;

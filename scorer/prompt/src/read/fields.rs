@@ -1,4 +1,7 @@
 //! Typed reading of a body's fields, by taking them out of their object.
+//!
+//! Like the engines, the scorer accepts numbers and booleans in quotes. It accepts a value that
+//! either vLLM or SGLang accepts.
 
 use std::fmt;
 

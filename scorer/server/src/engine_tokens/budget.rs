@@ -1,4 +1,9 @@
 //! Limits the prompts at engines, and the queries that wait for them. Each model has a share of both.
+//!
+//! Queries that wait for an engine's tokens may take half of `scorer.in_flight`, and a quarter for
+//! one model. Further ones get 409, or the answer that the scorer has without an engine. Queries
+//! that wait for a loading tokenizer may take a quarter, and further ones get 409. In one
+//! `ScoreStream`, four long waits for each core are allowed, and at least 16.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
