@@ -3,8 +3,6 @@
 //! The index keeps an engine until `ingest.forget_after` has passed. Where a pool says which engines
 //! should run, the silence of any other is a planned change. It does not matter how that engine was
 //! connected, or which ingestor had it.
-//!
-//! On Kubernetes, a pod that is not ready is in no pool, so its silence is a planned change too.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
