@@ -68,7 +68,7 @@ fn resolve(from: &str, link: &str) -> Option<PathBuf> {
 fn markdown_links_resolve() {
     let mut faults = Vec::new();
     for Source { path, text } in files(&root(), &[".md"]) {
-        let broken = links(&text).filter(|link| resolve(&path, link).is_none());
+        let broken = links(&text).filter(|link| link.is_empty() || resolve(&path, link).is_none());
         faults.extend(broken.map(|link| format!("{path}: {link}")));
     }
     assert_none("broken links", &faults);
