@@ -89,18 +89,23 @@ async fn thaw(world: &mut World) -> Result<()> {
 }
 
 /// Processes' wall clocks jump by hours in either direction while engines restart. The machine's
-/// clock and timeouts are not affected.
+/// clock and timeouts are not affected. Redis keeps its clock, because it does not start under libfaketime.
 pub(super) async fn clock_jump(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+    let members = world.cluster.members();
+    let clocks: Vec<_> = members
+        .filter_map(|member| Some((member.who, member.clock()?.to_owned())))
+        .collect();
+
     for _ in 0..3 {
-        let chosen = any_member(world, dice)?;
+        let drawn = clocks.get(dice.below(clocks.len()));
+        let (chosen, clock) = drawn.context("no false clock")?;
         let hours = dice.below(9) as i64 - 4;
         world.step(format!("set the clock of {chosen} by {hours} h"));
-        let clock = world.cluster.member(chosen)?.clock();
-        let clock = clock.context("no false clock")?;
         fs::write(clock, format!("{:+}", hours * 3600))?;
         restart_engine(world, dice.below(ENGINES), dice.milliseconds(0..100)).await?;
         dice.wait(200..600).await;
     }
+
     // A process may also start with a wrong clock.
     let chosen = any_member(world, dice)?;
     world.step(format!("restart {chosen}"));
