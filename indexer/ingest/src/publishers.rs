@@ -323,8 +323,9 @@ impl Publishers {
                 let subject = publisher.to_string();
                 context.findings.clear(FindingKind::Refused, &subject);
             }
+            let has_own_messages = work.explains(outcome);
             known.sequencer.done(work, outcome);
-            known.note_incarnation();
+            known.note_incarnation(has_own_messages);
         });
     }
 

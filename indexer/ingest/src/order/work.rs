@@ -48,7 +48,7 @@ impl Work {
     }
 
     /// Whether these messages have moved the cursor, perhaps in an attempt whose answer was lost.
-    pub(super) fn explains(&self, outcome: &Outcome) -> bool {
+    pub(crate) fn explains(&self, outcome: &Outcome) -> bool {
         let ends_at = |cursor: Cursor| {
             let last = self.messages().last();
             last.is_some_and(|last| last.message.timestamp == cursor.timestamp)

@@ -93,6 +93,7 @@ impl Publishers {
 
         self.update(publisher, |known, _| {
             known.connections.push((connection, stream.named_by));
+            known.connected_at = Some(Instant::now());
             if let Some(watch) = known.absence_watch.take() {
                 watch.abort();
             }
@@ -204,17 +205,16 @@ impl Publishers {
 
     /// Ends the blocks of an endpoint whose process was replaced.
     ///
-    /// The news may come late, so an incarnation whose messages were first seen after
-    /// `earlier_run_seen_at` may be the new process's, and stays. So does a publisher with an open
-    /// connection whose replay or messages show a restart by themselves.
+    /// The news may come late, so an incarnation stays unless its process is known to have started
+    /// by `earlier_run_seen_at`. So does a publisher with an open connection whose replay or messages
+    /// show a restart by themselves.
     pub(crate) fn replaced(&mut self, endpoint: &Endpoint, earlier_run_seen_at: Option<Instant>) {
         let ranks = self.known.keys().filter(|name| name.endpoint == *endpoint);
         for publisher in ranks.cloned().collect::<Vec<_>>() {
             self.update(&publisher, |known, _| {
                 let shows_restart = !known.connections.is_empty()
                     && (known.replay.is_some() || known.last_sender.is_some());
-                let is_outdated =
-                    earlier_run_seen_at.is_none_or(|time| known.had_messages_at(time));
+                let is_outdated = earlier_run_seen_at.is_none_or(|time| known.had_started_at(time));
                 if is_outdated && !shows_restart {
                     known.sequencer.replaced();
                 }

@@ -107,8 +107,11 @@ pub(crate) struct TrackedPublisher {
     pub(crate) refused: bool,
     /// Whether a stopping ingestor has read its last connection to the end.
     pub(crate) is_drained: bool,
-    /// The store's incarnation if it has messages, and when an outcome first showed them.
-    has_messages_since: Option<(Incarnation, Instant)>,
+    /// When its newest connection was opened.
+    pub(crate) connected_at: Option<Instant>,
+    /// The store's incarnation if it has messages, and the earliest time at which their process is
+    /// known to have run.
+    running_since: Option<(Incarnation, Instant)>,
     /// Whether a replay address was given up.
     had_replay: bool,
     restarts: u64,
@@ -162,7 +165,8 @@ impl TrackedPublisher {
             replayed: None,
             refused: false,
             is_drained: false,
-            has_messages_since: None,
+            connected_at: None,
+            running_since: None,
             had_replay: false,
             restarts: 0,
             lost: 0,
@@ -174,20 +178,30 @@ impl TrackedPublisher {
         self.contradictions > 1
     }
 
-    /// Must follow each outcome.
-    pub(crate) fn note_incarnation(&mut self) {
+    /// Must follow each outcome. `has_own_messages` says that this ingestor has just delivered
+    /// messages of the store's incarnation.
+    pub(crate) fn note_incarnation(&mut self, has_own_messages: bool) {
         let with_messages = self.sequencer.cursor().filter(|cursor| cursor.next > 0);
         let incarnation = with_messages.map(|cursor| cursor.incarnation);
 
-        if self.has_messages_since.map(|(known, _)| known) != incarnation {
-            self.has_messages_since = incarnation.map(|new| (new, Instant::now()));
+        if self.running_since.map(|(known, _)| known) != incarnation {
+            self.running_since = incarnation.map(|new| (new, Instant::now()));
+        }
+
+        // A connection reaches only the process that ran when it was opened. A replay has
+        // connections of its own, and may have reached a later process.
+        let came_live = has_own_messages && self.replay.is_none() && !self.had_replay;
+        if came_live
+            && let Some(connected_at) = self.connected_at
+            && let Some((_, since)) = &mut self.running_since
+        {
+            *since = connected_at.min(*since);
         }
     }
 
-    /// Whether the store's incarnation is known to have had messages at that time.
-    pub(crate) fn had_messages_at(&self, time: Instant) -> bool {
-        self.has_messages_since
-            .is_some_and(|(_, since)| since <= time)
+    /// Whether the store's messages are known to be from a process that had started by that time.
+    pub(crate) fn had_started_at(&self, time: Instant) -> bool {
+        self.running_since.is_some_and(|(_, since)| since <= time)
     }
 
     /// Stops using the replay socket.

@@ -410,6 +410,33 @@ async fn late_news_of_a_restart_leaves_the_blocks_of_an_engine_that_has_connecte
 }
 
 #[tokio::test]
+async fn restart_drops_the_first_blocks_of_an_engine_that_came_after_its_last_scrape() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let mut engine = Engine::new("127.0.0.1:8000", 100);
+    let port = free_port().await.expect("a port").to_string();
+    let sockets = listen_on("127.0.0.1", &port, &mut peers, &engine).await;
+    let mut listed = described(&engine, vec![sockets]);
+    follow(&rig, &[&listed]);
+    subscribed(&mut peers, &engine).await;
+    let is_connected = || async {
+        let publishers = rig.ingestor.monitor().publishers().await;
+        publishers.iter().any(|known| known.connections == 1)
+    };
+    eventually(is_connected, || "the engine is connected".to_owned()).await;
+    listed.earlier_run_seen_at = Some(Instant::now());
+
+    engine.store(&mut peers, true).await;
+    rig.expect(&engine, Trust::Exact).await;
+    peers.kill().await;
+    rig.expect(&engine, Trust::Suspect).await;
+
+    listed.run = 1;
+    follow(&rig, &[&listed]);
+    let is_empty = || async { rig.listed(&engine).await.is_empty() };
+    eventually(is_empty, || "the old blocks are dropped".to_owned()).await;
+}
+
+#[tokio::test]
 async fn the_replay_of_another_engine_is_refused_with_and_without_topics() {
     for form in ["new", "old"] {
         let mut peers = Peers::start().await;
