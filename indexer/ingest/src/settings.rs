@@ -206,7 +206,7 @@ impl IngestSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct MediumLifetimes {
     /// After how long a block in the CPU tier may expire if its engine [never reports
-    /// evictions](../guides/engines/kv-events.md#known-gaps). Each event that stores the block restarts the
+    /// evictions](kv-events.md#known-gaps). Each event that stores the block restarts the
     /// timer. `0s` keeps the block until the engine restarts.
     #[serde(with = "human_duration")]
     pub cpu: Duration,

@@ -45,7 +45,7 @@ pub struct PickerSettings {
     /// by load and the picker's prompt memory.
     #[serde(deserialize_with = "host_port::list")]
     pub scorers: Vec<String>,
-    /// [Manifest files](../guides/deploy/envoy.md#manifests), directories of manifests, or files with one
+    /// [Manifest files](api/endpoint-picker.md#manifests), directories of manifests, or files with one
     /// endpoint per line. Reloaded on change.
     pub manifests: Vec<PathBuf>,
     /// [Engines to route to](../guides/engines/manage.md#add-engines), in addition to those in
@@ -65,7 +65,7 @@ pub struct PickerSettings {
     pub announced_networks: Vec<IpNet>,
     /// Networks from which endpoints may be added, drained and removed over HTTP, in addition to
     /// the local machine. Without `access.clients`, scorers and store nodes also
-    /// [accept drains](../guides/deploy/security.md#permissions-for-drains) only from these networks.
+    /// [accept drains](access.md#permissions-for-drains) only from these networks.
     pub operator_networks: Vec<IpNet>,
     /// Discover the pool and its endpoints through the Kubernetes API. This is implied if a pool is
     /// named and neither manifests nor endpoints are given.
@@ -131,11 +131,11 @@ pub struct PickerSettings {
     /// Reject requests with a field that makes an engine connect to another host, such as
     /// `kv_transfer_params`.
     pub refuse_connecting_fields: bool,
-    /// Send each request's [priority](../guides/deploy/multi-tenancy.md#priority-and-load-shedding) to
+    /// Send each request's [priority](flow-control.md#priority-and-load-shedding) to
     /// vLLM and SGLang, replacing any priority that the client set. The engines must run with
     /// priority scheduling.
     pub pass_priority: bool,
-    /// The [TTFT objective](../guides/deploy/multi-tenancy.md#ttft-objective) of requests that have none of their
+    /// The [TTFT objective](../guides/deploy/overload.md#ttft-objective) of requests that have none of their
     /// own, such as `5s`. A request that is predicted to wait longer goes to a peer cluster, or gets status 429.
     #[serde(with = "optional_duration")]
     pub ttft_objective: Option<Duration>,
@@ -196,7 +196,7 @@ pub struct PoolSettings {
     pub selector: BTreeMap<String, String>,
     /// The ports on which the pods that `selector` matches serve requests. Default: `[8000]`.
     pub ports: Vec<u16>,
-    /// `https` turns on [TLS to the engines](../guides/deploy/security.md#connect-to-engines-over-tls) that
+    /// `https` turns on [TLS to the engines](../guides/engines/tls.md) that
     /// Kubernetes, manifests or KV events name. An engine that you list yourself has the scheme of its URL.
     pub scheme: EngineScheme,
     /// The name that every engine's certificate must have. Default: the pod's IP address, or the URL's host.

@@ -48,7 +48,7 @@ pub struct ScorerSettings {
     /// The maximum size of a prompt's text or request body. A whole query may have this size or 8
     /// MiB, whichever is larger.
     pub request_bytes: ByteSize,
-    /// Allow a request to bring its own [chat template](../guides/engines/tokenizers.md#chat-templates), like
+    /// Allow a request to bring its own [chat template](tokenization.md#chat-templates), like
     /// vLLM's `--trust-request-chat-template`. Enable it only for trusted callers, because a
     /// template can exhaust the process's memory or crash it.
     pub trust_request_chat_template: bool,
@@ -308,7 +308,7 @@ impl PeerScorerSettings {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
-    /// [Ask an engine to tokenize](../guides/engines/tokenizers.md#tokenization-by-the-engines) the requests
+    /// [Ask an engine to tokenize](tokenization.md#tokenization-by-the-engines) the requests
     /// that KVAtlas cannot tokenize correctly itself. With `true`, prompts and the engines' API key
     /// are also sent to the addresses that KV events name. With `false`, no engine is asked. Default:
     /// only the engines of a pool.

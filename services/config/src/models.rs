@@ -42,7 +42,7 @@ pub struct ModelSection {
     pub max_model_len: Option<usize>,
     /// The kind of engine that serves the model, `vllm` or `sglang`. Add a version (`vllm 0.23.0`)
     /// to always render prompts as that version does. Otherwise [each engine's version is
-    /// detected](../guides/engines/tokenizers.md#settings-learned-from-the-engines), or the newest known version
+    /// detected](tokenization.md#settings-learned-from-the-engines), or the newest known version
     /// is assumed. The kind also decides whether `AllBlocksCleared` clears the GPU tier (vLLM) or
     /// all tiers (SGLang).
     pub server: Engine,
@@ -51,7 +51,7 @@ pub struct ModelSection {
     /// block. Otherwise each store event counts as a separate copy.
     pub reports_reuse: bool,
     /// Index only blocks in GPU memory. Use it with KV offloading tiers that [do not report
-    /// evictions](../guides/engines/kv-events.md#known-gaps).
+    /// evictions](kv-events.md#known-gaps).
     pub gpu_only: bool,
     /// How [block keys](api/block-keys.md#profiles) are computed: `content` or `engine`. The latter
     /// needs either the section `engine` or `server: sglang`.

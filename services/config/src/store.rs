@@ -41,7 +41,7 @@ pub struct StoreSection {
     /// The default takes at most an eighth of the memory limit.
     pub history: ByteSize,
     /// The maximum number of blocks in the index, summed over all engines. The
-    /// [highest value applies](../guides/operate/store.md#limits) if store nodes, or processes that share a Redis store,
+    /// [highest value applies](store.md#limits) if store nodes, or processes that share a Redis store,
     /// disagree. Default: what fits into the store's memory.
     pub blocks: Option<NonZeroUsize>,
     /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FlowControlSettings {
-    /// Enable [flow control](../guides/deploy/multi-tenancy.md#flow-control), which queues requests while all engines
+    /// Enable [flow control](flow-control.md), which queues requests while all engines
     /// are saturated.
     pub enabled: bool,
-    /// Enable [admission by cache](../guides/deploy/multi-tenancy.md#admission-by-cache), which queues
+    /// Enable [admission by cache](../guides/deploy/overload.md#admission-by-cache), which queues
     /// new and evicted conversations while active ones fill the caches. It works without `enabled`.
     pub by_cache: bool,
     /// The maximum number of in-flight requests per tenant at this picker. Further requests are
