@@ -24,45 +24,69 @@ type balancerBuilder struct{}
 func (balancerBuilder) Name() string { return balancerName }
 
 func (balancerBuilder) Build(conn balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
-	servers := &serverPool{ClientConn: conn}
-	return base.NewBalancerBuilder(balancerName, servers, base.Config{HealthCheck: true}).Build(servers, options)
+	pool := &serverPool{ClientConn: conn}
+	pool.Balancer = base.NewBalancerBuilder(balancerName, pool, base.Config{HealthCheck: true}).Build(pool, options)
+	return pool
 }
 
-// serverPool builds the pickers of one connection, and counts the servers that will soon be ready.
+// serverPool stands between gRPC and its base balancer, and follows the state of each server.
+// gRPC calls its methods and listeners one at a time.
 type serverPool struct {
 	balancer.ClientConn
-	// A server that has failed does not count until it has been ready again.
+	balancer.Balancer
+	resolved balancer.ClientConnState
+	ready    int
+	// The servers that will soon be ready. One that has failed does not count until it has been ready again.
 	connecting atomic.Int32
+}
+
+func (p *serverPool) UpdateClientConnState(state balancer.ClientConnState) error {
+	p.resolved = state
+	return p.Balancer.UpdateClientConnState(state)
 }
 
 func (p *serverPool) NewSubConn(
 	addresses []resolver.Address, options balancer.NewSubConnOptions,
 ) (balancer.SubConn, error) {
-	var isCounted, hasFailed bool
+	var isCounted, hasFailed, isReady bool
 	notify := options.StateListener
 
-	// gRPC calls listeners one at a time.
 	options.StateListener = func(update balancer.SubConnState) {
-		switch update.ConnectivityState {
+		state := update.ConnectivityState
+		switch state {
 		case connectivity.Idle, connectivity.Connecting:
 			if !isCounted && !hasFailed {
 				isCounted = true
 				p.connecting.Add(1)
 			}
 		default:
-			hasFailed = update.ConnectivityState != connectivity.Ready
+			hasFailed = state != connectivity.Ready
 			if isCounted {
 				isCounted = false
 				p.connecting.Add(-1)
 			}
 		}
+
+		if isReady && p.ready == 1 && state == connectivity.TransientFailure {
+			p.reconnectAllBut(addresses)
+		}
+		isReady = state == connectivity.Ready
 		notify(update)
 	}
 	return p.ClientConn.NewSubConn(addresses, options)
 }
 
+// In a rolling restart, the last ready server may drain before the next attempt to connect to the
+// one that has just returned. A new connection has no backoff, and calls wait for it.
+func (p *serverPool) reconnectAllBut(draining []resolver.Address) {
+	// These fail only for an empty list, which the resolver has been told about already.
+	_ = p.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: resolver.State{Addresses: draining}})
+	_ = p.Balancer.UpdateClientConnState(p.resolved)
+}
+
 func (p *serverPool) Build(info base.PickerBuildInfo) balancer.Picker {
-	if len(info.ReadySCs) == 0 {
+	p.ready = len(info.ReadySCs)
+	if p.ready == 0 {
 		return base.NewErrPicker(balancer.ErrNoSubConnAvailable)
 	}
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -124,6 +125,31 @@ func TestRetryWaitsForConnectingScorerUntilItIsReadyOrFails(t *testing.T) {
 		if err := <-result; status.Code(err) != want {
 			t.Errorf("got %v, want %v", err, want)
 		}
+	}
+}
+
+func TestCallReachesRestartedScorerWhenTheOtherDrains(t *testing.T) {
+	draining, restarted := startMock(t), freeAddresses(t, 1)[0]
+	options, err := DialOptions(Config{Insecure: true, Timeout: patience})
+	check(t, err)
+	slowly := backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}
+	options = append(options, grpc.WithConnectParams(grpc.ConnectParams{Backoff: slowly}))
+	conn, err := grpc.NewClient("ipv4:"+draining.address+","+restarted, options...)
+	check(t, err)
+	defer conn.Close()
+
+	// A retry waits for the stopped scorer, so the connection to that has failed once this call ends.
+	draining.refuses.Store(true)
+	checkError(t, callMock(conn, ""), "overloaded")
+	draining.refuses.Store(false)
+
+	listener, err := net.Listen("tcp", restarted)
+	check(t, err)
+	mock := serveMock(t, listener)
+	draining.health.Shutdown()
+
+	for !mock.wasCalled.Load() {
+		check(t, callMock(conn, ""))
 	}
 }
 
