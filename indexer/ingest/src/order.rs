@@ -50,8 +50,9 @@
 //!   only if the engine has restarted, and has then sent, unheard, exactly as many messages as the
 //!   state has of its previous run. The blocks of those messages then stay until the next sweep.
 //! - A scrape shows that the engine has restarted: `Reset`, if the state had messages while the earlier
-//!   process still answered. Otherwise, and if another ingestor moves the cursor first, the blocks may be
-//!   the new run's. Without a replay they stay `suspect` until the engine's next message.
+//!   process still answered, or if they came live on a connection that had named the publisher by then.
+//!   Otherwise, and if another ingestor moves the cursor first, the blocks may be the new run's. Without
+//!   a replay they stay `suspect` until the engine's next message.
 //! - The replay socket does not answer at all: continue as without one until it answers.
 //! - The engine is absent: the lease says so. A store without leases gets an empty `Gap` instead.
 //!   When the engine is back there, replay from 0; if the engine still has message 0, `Reset` and

@@ -107,7 +107,8 @@ pub(crate) struct TrackedPublisher {
     pub(crate) refused: bool,
     /// Whether a stopping ingestor has read its last connection to the end.
     pub(crate) is_drained: bool,
-    /// When its newest connection was opened.
+    /// When its newest connection named it. An engine that connects to the ingestor does so with its
+    /// first message.
     pub(crate) connected_at: Option<Instant>,
     /// The store's incarnation if it has messages, and the earliest time at which their process is
     /// known to have run.
@@ -189,7 +190,8 @@ impl TrackedPublisher {
         }
 
         // A connection reaches only the process that ran when it was opened. A replay has
-        // connections of its own, and may have reached a later process.
+        // connections of its own, and may have reached a later process. So may a relay: if it
+        // disconnects between a new run's first message and the next scrape, that run's blocks are lost.
         let came_live = has_own_messages && self.replay.is_none() && !self.had_replay;
         if came_live
             && let Some(connected_at) = self.connected_at

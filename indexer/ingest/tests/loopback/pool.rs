@@ -410,7 +410,7 @@ async fn late_news_of_a_restart_leaves_the_blocks_of_an_engine_that_has_connecte
 }
 
 #[tokio::test]
-async fn restart_drops_the_first_blocks_of_an_engine_that_came_after_its_last_scrape() {
+async fn restart_drops_blocks_that_were_first_published_after_the_last_scrape() {
     let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
     let mut engine = Engine::new("127.0.0.1:8000", 100);
     let port = free_port().await.expect("a port").to_string();

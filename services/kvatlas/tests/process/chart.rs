@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use loadtest_testbed::blocking::{RunningKvatlas, block_on, free_port, wait_for};
-use loadtest_testbed::{Certificates, Port, Role, redis_store};
+use loadtest_testbed::{Port, Role, redis_store};
 
 use crate::gateway::engine;
 use crate::programs::{curl, prepare, run, start, testbed, text};
@@ -126,25 +126,6 @@ fn panels_alerts_and_autoscalers_ask_for_metrics_that_exist() {
         let missing: Vec<_> = names.into_iter().filter(|name| !is_there(name)).collect();
         assert!(missing.is_empty(), "{file}: no process has {missing:?}");
     }
-}
-
-#[test]
-fn scorer_counts_a_rejected_handshake_for_the_alert() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let certificates = Certificates::make(folder.path()).expect("certificates");
-    let mut server = prepare(Role::Standalone, &[]);
-    server.settings["access"] = certificates.section(Certificates::NODE);
-    let with_tls = RunningKvatlas::start(server);
-    let url = with_tls.http() + "/metrics";
-
-    // curl does not know the certificate authority.
-    assert_eq!(curl(&url, &[]).0, 0);
-    wait_for("the handshake's count", || {
-        let (_, metrics) = curl(&url, &["--insecure"]);
-        let mut lines = metrics.lines();
-        let is_counted = lines.any(|line| line == "kvatlas_scorer_rejected_handshakes_total 1");
-        is_counted.then_some(())
-    });
 }
 
 /// Prometheus' own rules for names, units and help.

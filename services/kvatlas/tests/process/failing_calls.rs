@@ -1,11 +1,13 @@
 //! What an operator sees while all calls of a scheduler fail.
 
 use std::fs;
+use std::path::Path;
 
 use loadtest_testbed::blocking::{RunningKvatlas, wait_for};
 use loadtest_testbed::{Certificates, Role};
 use serde_json::{Value, json};
 
+use crate::gateway::engine;
 use crate::programs::{curl, prepare, start};
 
 const OPERATOR: &str = "authorization: Bearer 0ps";
@@ -24,6 +26,27 @@ fn failing_calls_finding(index: &RunningKvatlas) -> Option<Value> {
     let findings = answer["findings"].as_array().expect("a list");
     let finding = findings.iter().find(|it| it["subject"] == "Score calls");
     finding.cloned()
+}
+
+/// curl does not know the certificate authority, so it fails at the handshake.
+fn start_with_tls(role: Role, arguments: &[&str], folder: &Path) -> RunningKvatlas {
+    let certificates = Certificates::make(folder).expect("certificates");
+    let mut server = prepare(role, arguments);
+    server.settings["access"] = certificates.section(Certificates::NODE);
+    RunningKvatlas::start(server)
+}
+
+fn get_unverified(index: &RunningKvatlas, path: &str) -> String {
+    curl(&(index.http() + path), &["--insecure"]).1
+}
+
+fn handshakes_for_the_alert(index: &RunningKvatlas) -> u64 {
+    let metrics = get_unverified(index, "/metrics");
+    let (_, rest) = metrics
+        .split_once("\nkvatlas_scorer_rejected_handshakes_total ")
+        .expect("the counter");
+    let count = rest.lines().next().expect("a value");
+    count.parse().expect("a number")
 }
 
 #[test]
@@ -47,16 +70,13 @@ fn calls_with_a_wrong_model_name_are_a_finding_that_names_caller_and_model() {
 }
 
 #[test]
-fn caller_without_the_certificate_authority_is_a_finding() {
+fn caller_without_the_certificate_authority_is_a_finding_and_counts_for_the_alert() {
     let folder = tempfile::tempdir().expect("a folder");
-    let certificates = Certificates::make(folder.path()).expect("certificates");
-    let mut server = prepare(Role::Standalone, &[]);
-    server.settings["access"] = certificates.section(Certificates::NODE);
-    let index = RunningKvatlas::start(server);
+    let index = start_with_tls(Role::Standalone, &[], folder.path());
 
     let findings = wait_for("finding", || {
         assert_eq!(score(&index, "q", OPERATOR), 0);
-        let (_, findings) = curl(&(index.http() + "/v1/findings"), &["--insecure"]);
+        let findings = get_unverified(&index, "/v1/findings");
         findings.contains("Score calls").then_some(findings)
     });
 
@@ -69,6 +89,26 @@ fn caller_without_the_certificate_authority_is_a_finding() {
         seen.iter().all(|text| findings.contains(text)),
         "{findings}"
     );
+    assert!(handshakes_for_the_alert(&index) > 0);
+}
+
+#[test]
+fn handshakes_that_a_gateway_rejects_are_no_failing_calls() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let gateway = start_with_tls(Role::Gateway, &["--endpoint", &engine()], folder.path());
+    let url = gateway.http() + "/v1/score";
+    let misspelt = json!({"model": "org/misspelt", "tokens": [1, 2, 3]}).to_string();
+
+    // The finding about the wrong model name shows that the gateway has looked at its counts.
+    let findings = wait_for("finding", || {
+        assert_eq!(score(&gateway, "q", OPERATOR), 0);
+        curl(&url, &["--insecure", "--data", &misspelt]);
+        let findings = get_unverified(&gateway, "/v1/findings");
+        findings.contains("Score calls").then_some(findings)
+    });
+
+    assert!(findings.contains("org/misspelt"), "{findings}");
+    assert_eq!(handshakes_for_the_alert(&gateway), 0);
 }
 
 #[test]
