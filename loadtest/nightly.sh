@@ -168,6 +168,8 @@ build_previous_release() {
     return 1
   fi
 
+  echo "=== The previous release is $(git log -1 --format='%h, %s' "$revision")"
+
   # With the times of an older commit, cargo would take the files for unchanged.
   rm -rf "$source" && mkdir "$source" &&
     git archive "$revision" | tar -x --touch -C "$source" &&
