@@ -25,7 +25,8 @@ func (balancerBuilder) Name() string { return balancerName }
 
 func (balancerBuilder) Build(conn balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
 	pool := &serverPool{ClientConn: conn}
-	pool.Balancer = base.NewBalancerBuilder(balancerName, pool, base.Config{HealthCheck: true}).Build(pool, options)
+	builder := base.NewBalancerBuilder(balancerName, pickerBuilder{pool}, base.Config{HealthCheck: true})
+	pool.Balancer = builder.Build(pool, options)
 	return pool
 }
 
@@ -35,9 +36,8 @@ type serverPool struct {
 	balancer.ClientConn
 	balancer.Balancer
 	resolved balancer.ClientConnState
-	ready    int
-	// The servers that will soon be ready. One that has failed does not count until it has been ready again.
-	connecting atomic.Int32
+	// The number of servers in each state. One that has failed stays so until it is ready again.
+	counts [connectivity.Shutdown + 1]atomic.Int32
 }
 
 func (p *serverPool) UpdateClientConnState(state balancer.ClientConnState) error {
@@ -48,49 +48,57 @@ func (p *serverPool) UpdateClientConnState(state balancer.ClientConnState) error
 func (p *serverPool) NewSubConn(
 	addresses []resolver.Address, options balancer.NewSubConnOptions,
 ) (balancer.SubConn, error) {
-	var isCounted, hasFailed, isReady bool
-	notify := options.StateListener
+	state, wasReady := connectivity.Idle, false
+	p.counts[state].Add(1)
+	notifyBase := options.StateListener
 
 	options.StateListener = func(update balancer.SubConnState) {
-		state := update.ConnectivityState
-		switch state {
-		case connectivity.Idle, connectivity.Connecting:
-			if !isCounted && !hasFailed {
-				isCounted = true
-				p.connecting.Add(1)
-			}
-		default:
-			hasFailed = state != connectivity.Ready
-			if isCounted {
-				isCounted = false
-				p.connecting.Add(-1)
+		previous := state
+		state = update.ConnectivityState
+		if state == connectivity.Idle || state == connectivity.Connecting {
+			state = connectivity.Connecting
+			if previous == connectivity.TransientFailure {
+				state = previous
 			}
 		}
+		p.counts[state].Add(1)
+		p.counts[previous].Add(-1)
 
-		if isReady && p.ready == 1 && state == connectivity.TransientFailure {
+		// This comes first, because the base balancer fails all calls once it sees only failed servers.
+		isLost := wasReady && state == connectivity.TransientFailure
+		if isLost && !p.has(connectivity.Ready) {
 			p.reconnectAllBut(addresses)
 		}
-		isReady = state == connectivity.Ready
-		notify(update)
+		wasReady = (wasReady && !isLost) || state == connectivity.Ready
+		notifyBase(update)
 	}
 	return p.ClientConn.NewSubConn(addresses, options)
 }
 
-// In a rolling restart, the last ready server may drain before the next attempt to connect to the
-// one that has just returned. A new connection has no backoff, and calls wait for it.
-func (p *serverPool) reconnectAllBut(draining []resolver.Address) {
-	// These fail only for an empty list, which the resolver has been told about already.
-	_ = p.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: resolver.State{Addresses: draining}})
+func (p *serverPool) has(state connectivity.State) bool {
+	return p.counts[state].Load() > 0
+}
+
+// reconnectAllBut removes the other servers and adds them again, which ends their backoff.
+//
+// In a rolling restart, the last ready server may stop before the next attempt to connect to the one
+// that has just returned. Calls wait for the new connections, up to connectTimeout for a lost host.
+func (p *serverPool) reconnectAllBut(lost []resolver.Address) {
+	// The base balancer rejects only an empty list, and the resolver has already heard that of its own.
+	_ = p.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: resolver.State{Addresses: lost}})
 	_ = p.Balancer.UpdateClientConnState(p.resolved)
 }
 
-func (p *serverPool) Build(info base.PickerBuildInfo) balancer.Picker {
-	p.ready = len(info.ReadySCs)
-	if p.ready == 0 {
+type pickerBuilder struct {
+	pool *serverPool
+}
+
+func (b pickerBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
+	if len(info.ReadySCs) == 0 {
 		return base.NewErrPicker(balancer.ErrNoSubConnAvailable)
 	}
 
-	picker := &roundRobin{pool: p}
+	picker := &roundRobin{pool: b.pool}
 	for server := range info.ReadySCs {
 		picker.ready = append(picker.ready, server)
 	}
@@ -120,7 +128,7 @@ func (r *roundRobin) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 
 	// Servers end each connection after a minute, and five refusals can be faster than a new handshake.
 	// This error makes gRPC pick again when a server's state changes.
-	if r.pool.connecting.Load() > 0 && !slices.ContainsFunc(r.ready, call.hasNotTried) {
+	if r.pool.has(connectivity.Connecting) && !slices.ContainsFunc(r.ready, call.hasNotTried) {
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	}
 

@@ -128,34 +128,59 @@ func TestRetryWaitsForConnectingScorerUntilItIsReadyOrFails(t *testing.T) {
 	}
 }
 
-func TestCallReachesRestartedScorerWhenTheOtherDrains(t *testing.T) {
-	draining, restarted := startMock(t), freeAddresses(t, 1)[0]
+func TestCallReachesRestartedScorerWhenTheOtherStops(t *testing.T) {
+	for name, stop := range map[string]func(*mockScorer){
+		"Drains":   func(mock *mockScorer) { mock.health.Shutdown() },
+		"IsKilled": func(mock *mockScorer) { mock.server.Stop() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			other, address := startMock(t), freeAddresses(t, 1)[0]
+			conn := dialWithLongBackoff(t, other.address, address)
+
+			// A retry waits for a scorer that is connecting, so that attempt has failed once this call ends.
+			other.refuses.Store(true)
+			checkError(t, callMock(conn, ""), "overloaded")
+			other.refuses.Store(false)
+
+			listener, err := net.Listen("tcp", address)
+			check(t, err)
+			restarted := serveMock(t, listener)
+			stop(other)
+
+			for !restarted.wasCalled.Load() {
+				check(t, callMock(conn, ""))
+			}
+		})
+	}
+}
+
+func TestCallFailsWithoutWaitingWhenAllScorersHaveStopped(t *testing.T) {
+	first, second := startMock(t), startMock(t)
+	conn := dialWithLongBackoff(t, first.address, second.address)
+	check(t, callMock(conn, ""))
+
+	first.server.Stop()
+	second.server.Stop()
+
+	checkError(t, callMock(conn, ""), "Unavailable")
+}
+
+func dialWithLongBackoff(t *testing.T, addresses ...string) *grpc.ClientConn {
 	options, err := DialOptions(Config{Insecure: true, Timeout: patience})
 	check(t, err)
-	slowly := backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}
-	options = append(options, grpc.WithConnectParams(grpc.ConnectParams{Backoff: slowly}))
-	conn, err := grpc.NewClient("ipv4:"+draining.address+","+restarted, options...)
+	hour := backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}
+	options = append(options, grpc.WithConnectParams(grpc.ConnectParams{Backoff: hour}))
+
+	conn, err := grpc.NewClient("ipv4:"+strings.Join(addresses, ","), options...)
 	check(t, err)
-	defer conn.Close()
-
-	// A retry waits for the stopped scorer, so the connection to that has failed once this call ends.
-	draining.refuses.Store(true)
-	checkError(t, callMock(conn, ""), "overloaded")
-	draining.refuses.Store(false)
-
-	listener, err := net.Listen("tcp", restarted)
-	check(t, err)
-	mock := serveMock(t, listener)
-	draining.health.Shutdown()
-
-	for !mock.wasCalled.Load() {
-		check(t, callMock(conn, ""))
-	}
+	t.Cleanup(func() { conn.Close() })
+	return conn
 }
 
 type mockScorer struct {
 	UnimplementedScorerServer
 	address   string
+	server    *grpc.Server
 	health    *health.Server
 	refuses   atomic.Bool
 	wasCalled atomic.Bool
@@ -173,13 +198,12 @@ func startMock(t *testing.T) *mockScorer {
 }
 
 func serveMock(t *testing.T, listener net.Listener) *mockScorer {
-	mock := &mockScorer{address: listener.Addr().String(), health: health.NewServer()}
+	mock := &mockScorer{address: listener.Addr().String(), server: grpc.NewServer(), health: health.NewServer()}
 
-	server := grpc.NewServer()
-	RegisterScorerServer(server, mock)
-	grpc_health_v1.RegisterHealthServer(server, mock.health)
-	go server.Serve(listener)
-	t.Cleanup(server.Stop)
+	RegisterScorerServer(mock.server, mock)
+	grpc_health_v1.RegisterHealthServer(mock.server, mock.health)
+	go mock.server.Serve(listener)
+	t.Cleanup(mock.server.Stop)
 	return mock
 }
 
