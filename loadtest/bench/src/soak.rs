@@ -9,8 +9,8 @@
 //! and also fails if memory or disk use keeps growing.
 //!
 //! To measure a node's disk writes, point `TMPDIR` at an ext4 volume of its own. Count the bytes in
-//! `/sys/block/DEVICE/stat` from the second snapshot to the third, because the database still grows
-//! before. `/proc/PID/io`, which `loadtest-bench store` prints, overstates them.
+//! `/sys/block/DEVICE/stat` from the second snapshot of the full index to the third, because the database
+//! still grows before. `/proc/PID/io`, which `loadtest-bench store` prints, overstates them.
 
 mod ages;
 mod chats;
