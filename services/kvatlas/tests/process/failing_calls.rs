@@ -74,6 +74,11 @@ fn caller_without_the_certificate_authority_is_a_finding_and_counts_for_the_aler
     let folder = tempfile::tempdir().expect("a folder");
     let index = start_with_tls(Role::Standalone, &[], folder.path());
 
+    assert_eq!(score(&index, "q", OPERATOR), 0);
+    wait_for("the handshake's count", || {
+        (handshakes_for_the_alert(&index) == 1).then_some(())
+    });
+
     let findings = wait_for("finding", || {
         assert_eq!(score(&index, "q", OPERATOR), 0);
         let findings = get_unverified(&index, "/v1/findings");
@@ -89,7 +94,6 @@ fn caller_without_the_certificate_authority_is_a_finding_and_counts_for_the_aler
         seen.iter().all(|text| findings.contains(text)),
         "{findings}"
     );
-    assert!(handshakes_for_the_alert(&index) > 0);
 }
 
 #[test]
