@@ -69,6 +69,23 @@ pub struct EngineResponse {
     pub body: Bytes,
 }
 
+/// Whether a later request may get an answer. Such a status says nothing about the route or the engine.
+#[must_use]
+pub fn is_transient(status: StatusCode) -> bool {
+    match status {
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => true,
+        StatusCode::NOT_IMPLEMENTED => false,
+        _ => status.is_server_error(),
+    }
+}
+
+/// Whether the key is missing or wrong, as it may be while it is rotated. Such a status says nothing about the
+/// route or the engine either, but asking again soon will hardly help.
+#[must_use]
+pub fn is_denied(status: StatusCode) -> bool {
+    matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+}
+
 /// Why an engine gave no whole answer. Never contains a request's text.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineCallError {
@@ -85,6 +102,9 @@ pub enum EngineCallError {
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("the response is longer than {limit_bytes} bytes")]
     TooLong { limit_bytes: usize },
+    /// Only from calls that read the answer for their caller. See [`is_transient`].
+    #[error("the response has status {0}")]
+    Transient(StatusCode),
 }
 
 type Connection = SendRequest<Full<Bytes>>;

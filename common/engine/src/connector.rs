@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::{EngineCallError, EngineClient};
+use crate::{EngineCallError, EngineClient, is_transient};
 
 /// vLLM has this route only with `VLLM_SERVER_DEV_MODE=1`.
 const CONFIG_PATH: &str = "/server_info?config_format=json";
@@ -147,6 +147,9 @@ impl EngineClient {
     /// An error means that asking again may tell more.
     pub async fn configured_connector(&self) -> Result<Option<KvConnector>, EngineCallError> {
         let answer = self.get(CONFIG_PATH, CONFIG_TIMEOUT).await?;
+        if is_transient(answer.status) {
+            return Err(EngineCallError::Transient(answer.status));
+        }
         if answer.status != StatusCode::OK {
             return Ok(None);
         }

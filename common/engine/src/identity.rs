@@ -1,4 +1,7 @@
-//! An engine's kind and version, its role in disaggregated prefill, its ranks, and where they publish.
+//! An engine's kind, version and served name, its role in disaggregated prefill, its ranks, and where they
+//! publish.
+//!
+//! Several routes tell these. A route that fails leaves its part as it was known, and the others still count.
 
 use std::net::{AddrParseError, IpAddr};
 use std::ops::Range;
@@ -9,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::hybrid_cache::has_hybrid_cache;
-use crate::{EngineCallError, EngineClient, EngineKind};
+use crate::{EngineCallError, EngineClient, EngineKind, is_denied, is_transient};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranks that are taken from one engine.
@@ -22,6 +25,8 @@ const TOPIC_BYTES_MAX: usize = 1024;
 pub struct EngineIdentity {
     pub kind: EngineKind,
     pub version: Option<String>,
+    /// The name that SGLang's model had at its launch.
+    pub served_name: Option<String>,
     /// The data-parallel ranks that take the requests to this address. SGLang's metrics have those of
     /// one node instead. Empty if the engine has only one rank, or does not say.
     pub ranks: Range<u32>,
@@ -33,6 +38,13 @@ pub struct EngineIdentity {
     pub bootstrap_port: Option<u16>,
     /// `None`: the engine does not say.
     pub has_hybrid_cache: Option<bool>,
+}
+
+#[derive(Debug)]
+pub struct Identification {
+    pub identity: EngineIdentity,
+    /// False if a route has failed, so that asking again soon may tell more.
+    pub is_complete: bool,
 }
 
 /// The part of a request that an engine was started for.
@@ -57,90 +69,158 @@ pub struct KvEventSockets {
     pub topic: String,
 }
 
+/// The queries of one identification.
+struct Queries<'a> {
+    client: &'a EngineClient,
+    has_answer: bool,
+    has_failure: bool,
+    /// Why a query got no answer at all.
+    error: Option<EngineCallError>,
+}
+
+impl Queries<'_> {
+    /// `None` if the route fails or denies access, and `Value::Null` if the engine lacks it.
+    async fn json(&mut self, path: &str) -> Option<Value> {
+        let answer = match self.client.get(path, TIMEOUT).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                self.has_failure = true;
+                self.error = Some(error);
+                return None;
+            }
+        };
+
+        self.has_answer = true;
+        self.has_failure |= is_transient(answer.status);
+        match answer.status {
+            StatusCode::OK => Some(serde_json::from_slice(&answer.body).unwrap_or_default()),
+            status if is_transient(status) || is_denied(status) => None,
+            _ => Some(Value::Null),
+        }
+    }
+
+    /// As [`json`](Self::json), for a route that has had several paths.
+    async fn first_json(&mut self, paths: &[&str]) -> Option<Value> {
+        let mut found = Some(Value::Null);
+        for path in paths {
+            match self.json(path).await {
+                Some(Value::Null) => {}
+                Some(answer) => return Some(answer),
+                // A busy engine would let the next path time out too.
+                None if self.error.is_some() => return None,
+                None => found = None,
+            }
+        }
+        found
+    }
+
+    async fn identity(
+        &mut self,
+        kind: Option<EngineKind>,
+        known: &EngineIdentity,
+    ) -> EngineIdentity {
+        if let Some(kind) = kind {
+            let server_info = self.first_json(kind.traits().version.0).await;
+            return self.identity_of(kind, server_info, known).await;
+        }
+
+        let mut may_be_known_kind = false;
+        for kind in [EngineKind::Vllm, EngineKind::Sglang] {
+            let (routes, version_field) = kind.traits().version;
+            match self.first_json(routes).await {
+                Some(info) if info[version_field].is_string() => {
+                    return self.identity_of(kind, Some(info), known).await;
+                }
+                Some(_) => {}
+                None if self.error.is_some() => return known.clone(),
+                None => may_be_known_kind |= kind == known.kind,
+            }
+        }
+
+        if may_be_known_kind {
+            known.clone()
+        } else {
+            EngineIdentity::default()
+        }
+    }
+
+    /// `server_info` is the answer of the route that has the version.
+    async fn identity_of(
+        &mut self,
+        kind: EngineKind,
+        server_info: Option<Value>,
+        known: &EngineIdentity,
+    ) -> EngineIdentity {
+        let mut identity = if known.kind == kind {
+            known.clone()
+        } else {
+            EngineIdentity {
+                kind,
+                ..EngineIdentity::default()
+            }
+        };
+
+        if let Some(info) = server_info {
+            let (_, version_field) = kind.traits().version;
+            identity.version = info[version_field].as_str().map(printable_version);
+            if kind == EngineKind::Sglang {
+                self.read_sglang(&info, &mut identity).await;
+            }
+        }
+
+        if kind == EngineKind::Vllm
+            && let Some(by_rank) = self.json("/kv_event_sources").await
+        {
+            identity.event_sources = self.client.vllm_sources(&by_rank);
+        }
+        identity
+    }
+
+    async fn read_sglang(&mut self, server_info: &Value, identity: &mut EngineIdentity) {
+        let served_name = server_info["served_model_name"].as_str();
+        identity.served_name = served_name
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned);
+        identity.bootstrap_port = bootstrap_port(server_info);
+        identity.has_hybrid_cache = has_hybrid_cache(server_info);
+
+        identity.ranks = sglang_ranks(server_info);
+        let tells_events = server_info.get("kv_events").is_some();
+        identity.event_sources = tells_events.then(|| self.client.sglang_sources(server_info));
+
+        // `server_info` has the role of the launch, and `/model_info` the role after a switch.
+        if server_info["enable_pd_role_switch"] != true {
+            identity.role = role(server_info);
+        } else if let Some(model_info) = self.json("/model_info").await {
+            identity.role = role(&model_info);
+        }
+    }
+}
+
 impl EngineClient {
     /// Asks the routes of `kind`. Without a kind, it tries vLLM's and then SGLang's, and takes the
-    /// first kind that reports a version. An error means that asking again may tell more.
+    /// first kind that reports a version. What a failing route would tell is taken from `known`. An
+    /// error means that the engine has not answered at all.
     pub async fn identify(
         &self,
         kind: Option<EngineKind>,
-    ) -> Result<EngineIdentity, EngineCallError> {
-        let candidates = match kind {
-            Some(kind) => vec![kind],
-            None => vec![EngineKind::Vllm, EngineKind::Sglang],
+        known: &EngineIdentity,
+    ) -> Result<Identification, EngineCallError> {
+        let mut queries = Queries {
+            client: self,
+            has_answer: false,
+            has_failure: false,
+            error: None,
         };
+        let identity = queries.identity(kind, known).await;
 
-        for candidate in candidates {
-            let (routes, version_field) = candidate.traits().version;
-            let server_info = self.first_json(routes).await?.unwrap_or_default();
-            let version = server_info[version_field].as_str();
-            if version.is_none() && kind.is_none() {
-                continue;
-            }
-
-            return Ok(EngineIdentity {
-                kind: candidate,
-                version: version.map(printable_version),
-                ranks: sglang_ranks(&server_info),
-                event_sources: self.event_sources(candidate, &server_info).await?,
-                role: self.role(&server_info).await?,
-                bootstrap_port: bootstrap_port(&server_info),
-                has_hybrid_cache: has_hybrid_cache(&server_info),
-            });
+        match queries.error {
+            Some(error) if !queries.has_answer => Err(error),
+            _ => Ok(Identification {
+                identity,
+                is_complete: !queries.has_failure,
+            }),
         }
-
-        Ok(EngineIdentity::default())
-    }
-
-    /// SGLang's `server_info` has the role at its start. `/model_info` has the role after a switch.
-    async fn role(&self, server_info: &Value) -> Result<Option<TransferRole>, EngineCallError> {
-        let role = |info: &Value| match info["disaggregation_mode"].as_str()? {
-            "prefill" => Some(TransferRole::Prefill),
-            "decode" => Some(TransferRole::Decode),
-            "null" => Some(TransferRole::Whole),
-            _ => None,
-        };
-
-        if server_info["enable_pd_role_switch"] == true {
-            return Ok(self.json("/model_info").await?.as_ref().and_then(role));
-        }
-        Ok(role(server_info))
-    }
-
-    /// `server_info` is the answer that had the engine's version.
-    async fn event_sources(
-        &self,
-        kind: EngineKind,
-        server_info: &Value,
-    ) -> Result<Option<Vec<KvEventSockets>>, EngineCallError> {
-        match kind {
-            EngineKind::Vllm => {
-                let by_rank = self.json("/kv_event_sources").await?;
-                Ok(by_rank.and_then(|by_rank| self.vllm_sources(&by_rank)))
-            }
-            EngineKind::Sglang => {
-                let has_field = server_info.get("kv_events").is_some();
-                Ok(has_field.then(|| self.sglang_sources(server_info)))
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// The answer of the first route that responds with JSON.
-    async fn first_json(&self, paths: &[&str]) -> Result<Option<Value>, EngineCallError> {
-        for path in paths {
-            if let Some(answer) = self.json(path).await? {
-                return Ok(Some(answer));
-            }
-        }
-        Ok(None)
-    }
-
-    async fn json(&self, path: &str) -> Result<Option<Value>, EngineCallError> {
-        let answer = self.get(path, TIMEOUT).await?;
-        if answer.status != StatusCode::OK {
-            return Ok(None);
-        }
-        Ok(serde_json::from_slice(&answer.body).ok())
     }
 
     /// The value of [`KvEventSockets::host`]. Fails for the name of another host, which is one that the
@@ -218,6 +298,15 @@ fn sglang_ranks(server_info: &Value) -> Range<u32> {
         _ if count <= 1 => 0..0,
         Some(own) if own < count.into() => own as u32..own as u32 + 1,
         _ => 0..count,
+    }
+}
+
+fn role(info: &Value) -> Option<TransferRole> {
+    match info["disaggregation_mode"].as_str()? {
+        "prefill" => Some(TransferRole::Prefill),
+        "decode" => Some(TransferRole::Decode),
+        "null" => Some(TransferRole::Whole),
+        _ => None,
     }
 }
 

@@ -24,13 +24,15 @@ mod tls_failure;
 
 pub use action::Action;
 pub use cache_size::{CacheSize, tokens_in_blocks};
-pub use client::{EngineApiKey, EngineCallError, EngineClient, EngineResponse};
+pub use client::{
+    EngineApiKey, EngineCallError, EngineClient, EngineResponse, is_denied, is_transient,
+};
 pub use connector::{ConnectorsSeenInMetrics, KvConnector};
 pub use description::{Descriptions, EngineDescription};
 pub use event_names::names_in_events;
 pub use hybrid_cache::is_hybrid_cache_metric;
 pub use hyper::body::Bytes;
-pub use identity::{EngineIdentity, KvEventSockets, RANKS_MAX, TransferRole};
+pub use identity::{EngineIdentity, Identification, KvEventSockets, RANKS_MAX, TransferRole};
 pub use idle::{IdleConnections, send_or_reconnect};
 #[cfg(feature = "in-memory")]
 pub use in_memory::connect_in_memory;

@@ -1,4 +1,8 @@
 //! The models that an engine lists.
+//!
+//! After an update of its weights from disk, SGLang lists their path as its model. Such a list is
+//! [renamed](ModelList::with_served_name), so that the model keeps the name of its launch. The path
+//! stays valid as an alias, but is no model of its own, because a trainer may change it every few seconds.
 
 use std::collections::HashMap;
 
@@ -57,6 +61,7 @@ impl PartialEq for ServedModel {
 pub struct ModelList {
     models: Vec<ServedModel>,
     by_id: HashMap<String, usize>,
+    alias: Option<ServedModel>,
 }
 
 impl ModelList {
@@ -65,13 +70,61 @@ impl ModelList {
     pub fn read(body: &[u8]) -> Option<Self> {
         let mut body: Value = serde_json::from_slice(body).ok()?;
         let entries = body.get_mut("data")?.as_array_mut()?.drain(..);
-        let models: Vec<_> = entries.filter_map(ServedModel::read).collect();
-
-        let ids = models.iter().map(|model| model.id.clone());
-        let by_id = ids.zip(0..).collect();
-        Some(Self { models, by_id })
+        Some(Self::of(entries.filter_map(ServedModel::read).collect()))
     }
 
+    fn of(models: Vec<ServedModel>) -> Self {
+        let ids = models.iter().map(|model| model.id.clone());
+        Self {
+            by_id: ids.zip(0..).collect(),
+            models,
+            alias: None,
+        }
+    }
+
+    /// The list as SGLang gives it before any update, with its model under `name`. `None` if that changes
+    /// nothing, and for a list of several base models, which is a proxy's.
+    #[must_use]
+    pub fn with_served_name(&self, name: &str) -> Option<Self> {
+        if self.only_base_model()?.id == name || name.len() > NAME_BYTES_MAX {
+            return None;
+        }
+
+        let renamed = self.iter().filter_map(|model| {
+            let mut listed = model.listed.clone();
+            if model.parent.is_some() {
+                listed["parent"] = name.into();
+            } else {
+                listed["id"] = name.into();
+                listed["root"] = name.into();
+            }
+            ServedModel::read(listed)
+        });
+        Some(Self::of(renamed.collect()))
+    }
+
+    /// Lets [`find`](Self::find) take `alias` for the first base model.
+    #[must_use]
+    pub fn with_alias(mut self, alias: &str) -> Self {
+        let position = self.iter().position(|model| model.parent.is_none());
+        if let Some(position) = position
+            && !self.by_id.contains_key(alias)
+        {
+            let mut listed = self.models[position].listed.clone();
+            listed["id"] = alias.into();
+            self.alias = ServedModel::read(listed);
+            self.by_id.insert(alias.to_owned(), position);
+        }
+        self
+    }
+
+    /// The first base model under the name that its engine lists, if that is not its served name.
+    #[must_use]
+    pub fn alias(&self) -> Option<&ServedModel> {
+        self.alias.as_ref()
+    }
+
+    /// Without the [alias](Self::alias).
     pub fn iter(&self) -> impl Iterator<Item = &ServedModel> {
         self.models.iter()
     }
@@ -81,8 +134,14 @@ impl ModelList {
         self.iter().filter(|model| model.parent.is_none())
     }
 
-    /// The model that a request for `name` gets: also by SGLang's `base:adapter`, and by Ollama's
-    /// name without its `:latest`.
+    #[must_use]
+    pub fn only_base_model(&self) -> Option<&ServedModel> {
+        let mut base_models = self.base_models();
+        base_models.next().filter(|_| base_models.next().is_none())
+    }
+
+    /// The model that a request for `name` gets: also by its alias, by SGLang's `base:adapter`, and by
+    /// Ollama's name without its `:latest`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&ServedModel> {
         let get = |id: &str| self.by_id.get(id).map(|index| &self.models[*index]);
@@ -136,6 +195,28 @@ mod tests {
         assert_eq!(list.context("q:sql"), Some(4096));
         assert_eq!(list.kind(), Some(EngineKind::Sglang));
         assert_eq!(ModelList::read(b"[]"), None);
+    }
+
+    #[test]
+    fn renamed_list_equals_that_of_the_launch_and_finds_its_alias() {
+        let list_of = |name: &str| {
+            let list = serde_json::json!({"data": [{"id": name, "root": name, "max_model_len": 64},
+                {"id": "sql", "root": "/sql", "parent": name}]});
+            ModelList::read(list.to_string().as_bytes()).unwrap()
+        };
+
+        let renamed = list_of("/new").with_served_name("q").unwrap();
+        assert_eq!(renamed, list_of("q"));
+        assert_eq!(renamed.with_served_name("q"), None);
+
+        let list = renamed.with_alias("/new");
+        let found = ["/new", "/new:sql", "q:sql"].map(|name| list.find(name).unwrap().id.as_str());
+        assert_eq!(found, ["q", "sql", "sql"]);
+        assert_eq!(list.iter().count(), 2);
+        assert_eq!(list.alias().unwrap().listed["id"], "/new");
+
+        let of_proxy = ModelList::read(br#"{"data": [{"id": "a"}, {"id": "b"}]}"#).unwrap();
+        assert_eq!(of_proxy.with_served_name("q"), None);
     }
 
     #[test]

@@ -87,7 +87,7 @@ pub struct EndpointListing {
     pub ranks: Vec<u32>,
     #[serde(default)]
     pub models: Vec<String>,
-    /// `models` without adapters.
+    /// `models` without adapters, and without the path that SGLang lists after new weights.
     #[serde(default)]
     pub base_models: Vec<String>,
     /// The pool's `namespace/name`. Set in the list of all pickers' pools, like the next two fields.

@@ -93,7 +93,10 @@ impl PoolAdmin {
             None => Default::default(),
         };
         let models = match engine.models() {
-            Some(models) => models.iter().map(|model| model.id.clone()).collect(),
+            Some(list) => {
+                let models = list.iter().chain(list.alias());
+                models.map(|model| model.id.clone()).collect()
+            }
             None => Vec::new(),
         };
         let requests_at = self.decider.in_flight();

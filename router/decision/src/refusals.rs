@@ -29,6 +29,15 @@ pub fn model_away(model: &str) -> Refused {
     Refused::new(RefusedKind::NoEndpoint, message)
 }
 
+pub(crate) fn served_names_awaited(model: &str) -> Refused {
+    let model = truncated(model);
+    let message = format!(
+        "no engine lists the model `{model}`, but an SGLang has not told its served name at \
+         /server_info yet: try again"
+    );
+    Refused::new(RefusedKind::NoEndpoint, message)
+}
+
 #[must_use]
 pub fn unknown_model(model: &str) -> Refused {
     let model = truncated(model);

@@ -205,7 +205,7 @@ impl Gateway {
         let is_empty = snapshot.destinations().next().is_none();
         let awaits_listing = snapshot
             .destinations()
-            .any(|engine| engine.models().is_none());
+            .any(|engine| engine.models().is_none() || engine.awaits_served_name());
         if is_empty || awaits_listing {
             let message = "no engine has listed a model for this request and key yet: try again";
             return Refused::new(RefusedKind::NoEndpoint, message);

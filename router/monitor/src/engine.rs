@@ -3,6 +3,7 @@
 mod abilities;
 mod death;
 mod drain;
+mod models;
 mod named_prefill;
 mod nodes;
 mod ranks;
@@ -26,6 +27,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::drain::DrainTimes;
+use self::models::ListedModels;
+pub use self::models::awaits_served_names;
 use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
 pub use self::responses::KeepPollingGuard;
@@ -105,6 +108,7 @@ pub(crate) struct ObservedEngineProcess {
     pub(crate) has_told_identity: bool,
     /// `None` if the next check has to query the identity.
     pub(crate) identified_at: Option<Instant>,
+    pub(crate) listed: ListedModels,
     /// `None` if the engine does not show its configuration.
     pub(crate) configured_connector: Option<KvConnector>,
     pub(crate) reported_weights: Option<ReportedWeights>,
@@ -268,54 +272,6 @@ impl Engine {
         self.is_half_open.load(Relaxed)
     }
 
-    /// `None` until the engine has listed its models.
-    pub fn models(&self) -> Option<Arc<ModelList>> {
-        self.models.load_full()
-    }
-
-    /// Takes the engine's list of models.
-    pub fn listed(&self, models: ModelList) {
-        if self.models().as_deref() != Some(&models) {
-            self.models.store(Some(Arc::new(models)));
-            self.update_weights(&self.process.lock());
-            self.shared.description_changed();
-        }
-    }
-
-    /// Whether the engine lists a model; `None` if it has no list.
-    pub fn lists(&self, model: &str) -> Option<bool> {
-        Some(self.models.load().as_ref()?.find(model).is_some())
-    }
-
-    /// Whether the engine lists a model, and not as an adapter.
-    pub fn lists_as_base(&self, model: &str) -> bool {
-        let models = self.models.load();
-        let listed = models.as_ref().and_then(|models| models.find(model));
-        listed.is_some_and(|listed| listed.parent.is_none())
-    }
-
-    pub fn context(&self, model: &str) -> Option<u32> {
-        let context = self.models.load().as_ref()?.context(model);
-        context.filter(|tokens| *tokens > 0)
-    }
-
-    /// Whether the engine lists the name as an adapter or a further model. It may be broken while the
-    /// engine works.
-    pub fn is_secondary_model(&self, model: &str) -> bool {
-        let models = self.models.load();
-        let Some(models) = models.as_ref() else {
-            return false;
-        };
-        let Some((listed, first)) = models.find(model).zip(models.iter().next()) else {
-            return false;
-        };
-
-        // A model may be served under several names, which then have the same root.
-        let is_first =
-            listed.id == first.id || (listed.root.is_some() && listed.root == first.root);
-        listed.parent.is_some() || !is_first
-    }
-
     /// Brings the next check of models and health forward. Any number of calls cause at most five
     /// checks a second.
     pub fn check_soon(&self) {
@@ -456,6 +412,7 @@ impl Engine {
         process.has_hybrid_cache = false;
         process.cache_size = CacheSize::default();
         process.identified_at = None;
+        process.forget_served_name();
         drop(process);
         tracing::info!(
             endpoint = self.endpoint.name,

@@ -335,7 +335,8 @@ fn description_in(snapshot: &Arc<PoolSnapshot>, engine: &Engine) -> Option<Engin
 /// The first engine's list, if all other engines list the same names with the same contexts.
 fn common_model_list(engines: &[Arc<Engine>]) -> Option<Arc<ModelList>> {
     fn names_and_contexts(list: &ModelList) -> impl Iterator<Item = (&str, Option<u32>)> {
-        list.iter().map(|model| (model.id.as_str(), model.context))
+        let models = list.iter().chain(list.alias());
+        models.map(|model| (model.id.as_str(), model.context))
     }
 
     let (first, others) = engines.split_first()?;

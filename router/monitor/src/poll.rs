@@ -177,6 +177,9 @@ impl Engine {
                 let mut process = self.process.lock();
                 process.was_refused |= is_refused;
                 process.identified_at = None;
+                if is_refused {
+                    process.forget_served_name();
+                }
                 drop(process);
                 self.note_tls_error(error);
 

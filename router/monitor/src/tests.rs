@@ -13,6 +13,8 @@ mod pools;
 mod reach;
 mod recordings;
 mod relist;
+mod served_name;
 mod sharing;
 mod texts;
+mod transient;
 mod waking;

@@ -16,11 +16,12 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use router_monitor::{
     AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
+    awaits_served_names,
 };
 use router_openai::{Refused, RefusedKind};
 
 use crate::needs_prefill;
-use crate::refusals::{model_away, no_endpoint};
+use crate::refusals::{model_away, no_endpoint, served_names_awaited};
 use crate::request::{Purpose, Requirements};
 
 /// Those of `engines` that the request may touch at all, in the same order.
@@ -154,6 +155,15 @@ fn keep_serving_model(
     };
     if model.is_empty() || all_list_model() {
         return Ok(());
+    }
+
+    // SGLang answers under any name, and the engines of this model may still list a path.
+    if engines
+        .iter()
+        .all(|engine| engine.lists(model) != Some(true))
+        && awaits_served_names(engines)
+    {
+        return Err(served_names_awaited(model));
     }
 
     let is_likely = |engine: &&Arc<Engine>| match engine.lists(model) {

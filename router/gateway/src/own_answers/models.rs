@@ -39,7 +39,8 @@ impl Gateway {
             .filter(|engine| engine.answers() && clusters.allows(engine))
             .filter_map(|engine| engine.models())
             .collect();
-        let mut models = lists.iter().flat_map(|list| list.iter());
+        let aliases = lists.iter().filter_map(|list| list.alias());
+        let mut models = lists.iter().flat_map(|list| list.iter()).chain(aliases);
         let view = &snapshot.view;
         let own_names = self.own_model_names(view, clusters);
         let is_allowed = |name: &str| allowed.is_none_or(|allowed| allowed.has(name));

@@ -48,6 +48,10 @@ impl Engines {
             }
         }
 
+        for alias in lists.iter().filter_map(|list| list.alias()) {
+            contexts.entry(&alias.id).or_insert(alias.context);
+        }
+
         let mut all = LoadSum::default();
         let mut count = |engine: &Engine, add: &dyn Fn(&mut LoadSum)| {
             add(&mut all);

@@ -115,6 +115,7 @@ impl Engine {
         let mut process = self.process.lock();
         process.identity = Some(identity);
         process.has_told_identity = true;
+        self.take_served_name(&mut process);
         drop(process);
 
         self.has_known_weights.store(true, Relaxed);

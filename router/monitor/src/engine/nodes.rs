@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use common_engine::is_transient;
 use http::StatusCode;
 use router_discovery::PoolEndpoint;
 
@@ -38,7 +39,10 @@ impl Engine {
     /// Whether a server without a list of models is the one that SGLang starts on its workers. That
     /// passes every health check, and has no API. An API answers a `GET` of this path with 405.
     pub(crate) async fn answers_only_health_checks(&self, timeout: Duration) -> Option<bool> {
-        let status = async |path| Some(self.client.get(path, timeout).await.ok()?.status);
+        let status = async |path| {
+            let status = self.client.get(path, timeout).await.ok()?.status;
+            (!is_transient(status)).then_some(status)
+        };
 
         let lacks_api = status("/v1/chat/completions").await? == StatusCode::NOT_FOUND;
         Some(lacks_api && status("/health_generate").await? == StatusCode::OK)

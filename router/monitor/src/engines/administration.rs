@@ -15,6 +15,9 @@ use serde_json::Value;
 use crate::kept_adapters::AdapterCommand;
 use crate::{Engine, Engines};
 
+const NAME_AWAITED: &str =
+    "not sent: the engine has not told its served name at /server_info yet: try again";
+
 /// The outcomes at all engines, sorted by address.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AdminCallResults {
@@ -45,8 +48,8 @@ impl AdminCallResults {
 /// Engines of the pool, of any role and in any state. Never empty.
 pub struct AdminCallTargets {
     pub(crate) engines: Vec<Arc<Engine>>,
-    /// Engines without a list of models are selected too, to be named as failed.
-    pub(crate) is_by_model: bool,
+    /// Engines whose models are not known yet are selected too, to be named as failed.
+    pub(crate) model: Option<String>,
     pub(crate) is_all: bool,
     admin_key: Option<HeaderValue>,
 }
@@ -74,7 +77,7 @@ impl Engines {
     ) -> Result<AdminCallTargets, NoSuchEngine> {
         let model = wanted.strip_prefix("model=");
         let is_wanted = |engine: &Engine| match model {
-            Some(model) => engine.lists(model) != Some(false),
+            Some(model) => engine.lists(model) != Some(false) || engine.awaits_served_name(),
             None => wanted == "all" || engine.endpoint.matches_id(wanted),
         };
 
@@ -93,7 +96,7 @@ impl Engines {
         engines.sort_by_key(|engine| (engine.id.address, engine.id.url));
         Ok(AdminCallTargets {
             engines,
-            is_by_model: model.is_some(),
+            model: model.map(str::to_owned),
             is_all: wanted == "all",
             admin_key: self.shared.settings.admin_key.header(),
         })
@@ -114,10 +117,10 @@ impl Engines {
 
         let mut sends = Vec::new();
         for engine in selected {
-            let request = if selection.is_by_model && engine.models().is_none() {
-                Err("not sent: the engine has not listed its models".to_owned())
-            } else {
-                request(engine)
+            let request = match selection.model.as_ref().map(|model| engine.lists(model)) {
+                Some(None) => Err("not sent: the engine has not listed its models".to_owned()),
+                Some(Some(false)) => Err(NAME_AWAITED.to_owned()),
+                Some(Some(true)) | None => request(engine),
             };
             sends.push(administer_one(
                 engine,

@@ -43,7 +43,7 @@ impl AdapterCommand {
             return Some(Self::Unload(record_unload(pool, selection, name)));
         }
 
-        let is_for_models = selection.is_all || selection.is_by_model;
+        let is_for_models = selection.is_all || selection.model.is_some();
         if !is_for_models || !covers_base_models(pool, &selection.engines) {
             return None;
         }

@@ -70,7 +70,7 @@ impl Engine {
             // The known list may be that of the run before.
             has_fresh_list =
                 has_fresh_list || self.list_models(&self.client).await == Some(StatusCode::OK);
-            if !has_fresh_list {
+            if !has_fresh_list || self.awaits_served_name() {
                 continue;
             }
 

@@ -84,7 +84,7 @@ impl ScrapeError {
             Self::Call(EngineCallError::TimedOut { .. }) => 2,
             Self::Call(EngineCallError::Head(_)) => 3,
             Self::Call(EngineCallError::Body(_)) => 4,
-            Self::Status { .. } => 5,
+            Self::Status { .. } | Self::Call(EngineCallError::Transient(_)) => 5,
             Self::Call(EngineCallError::TooLong { .. }) => 6,
             Self::Missing { .. } => 7,
             Self::Value { .. } => 8,

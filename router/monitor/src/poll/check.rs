@@ -3,7 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineIdentity, EngineKind, ModelList, TlsFailureKind};
+use common_engine::{
+    EngineClient, EngineIdentity, EngineKind, ModelList, TlsFailureKind, is_denied, is_transient,
+};
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -131,6 +133,7 @@ impl Engine {
                 }
                 *found == Some(true)
             }
+            Some(status) if is_transient(status) => return,
             Some(_) => {
                 *found = None;
                 false
@@ -229,7 +232,7 @@ impl Engine {
             .get(path, self.shared.settings.timeout)
             .await
             .ok()?;
-        if answer.status.is_server_error() {
+        if is_transient(answer.status) || is_denied(answer.status) {
             return None;
         }
 
@@ -264,7 +267,9 @@ impl Engine {
                 continue;
             }
 
-            if !answer.status.is_server_error() {
+            // An engine that always denies access has said all that it can say.
+            let keeps_known = is_denied(answer.status) && self.has_known_weights();
+            if !is_transient(answer.status) && !keeps_known {
                 self.take_reported_weights(earlier.run, serde_json::from_slice(&answer.body).ok());
             }
             return;
@@ -272,10 +277,10 @@ impl Engine {
         self.take_reported_weights(earlier.run, None);
     }
 
-    /// Queries the version and the event sources if they may have changed.
+    /// Queries the identity if it may have changed.
     async fn identify(&self) {
         let kind = self.kind();
-        let run = {
+        let (run, known) = {
             let process = self.process.lock();
             let is_old = |identified_at: Instant| identified_at.elapsed() >= IDENTITY_INTERVAL;
             let known_kind = process.identity.as_ref().map(|identity| identity.kind);
@@ -283,31 +288,37 @@ impl Engine {
             if !process.identified_at.is_none_or(is_old) && !has_other_kind {
                 return;
             }
-            process.run
+            (process.run, process.identity.clone())
         };
+        let known = known.unwrap_or_else(|| EngineIdentity {
+            kind: kind.unwrap_or_default(),
+            ..EngineIdentity::default()
+        });
 
         let answer = if self.answers() {
-            self.client.identify(kind).await.ok()
+            self.client.identify(kind, &known).await.ok()
         } else {
             None
         };
 
         // After a restart during the query, the answer may be the old process's.
         let mut process = self.process.lock();
-        let is_current = answer.is_some() && process.run == run;
-        process.identified_at = is_current.then(Instant::now);
+        let answer = answer.filter(|_| process.run == run);
+        let is_complete = answer.as_ref().is_some_and(|answer| answer.is_complete);
+        process.identified_at = is_complete.then(Instant::now);
         process.has_told_identity |= answer.is_some();
 
-        let unknown = || EngineIdentity {
-            kind: kind.unwrap_or_default(),
-            ..EngineIdentity::default()
-        };
         let identity = answer
+            .map(|answer| answer.identity)
             .or_else(|| process.identity.clone())
-            .unwrap_or_else(unknown);
+            .unwrap_or(known);
+        let has_told_name = is_complete || identity.served_name.is_some();
         if process.identity.as_ref() != Some(&identity) {
             process.identity = Some(identity);
             self.shared.description_changed();
+        }
+        if has_told_name {
+            self.take_served_name(&mut process);
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use common_engine::is_transient;
 use tokio::time::{Instant, sleep};
 
 use crate::Engine;
@@ -49,6 +50,7 @@ impl Engine {
         let check = match answer.status.as_u16() {
             200 => TestGenerationStatus::Passed,
             500.. => TestGenerationStatus::Failed,
+            _ if is_transient(answer.status) => return false,
             _ => TestGenerationStatus::Unsupported,
         };
         self.note_generation(check);

@@ -226,7 +226,7 @@ impl Engine {
         let list = self.models();
         let models: Vec<_> = list
             .iter()
-            .flat_map(|list| list.iter())
+            .flat_map(|list| list.iter().chain(list.alias()))
             .map(|model| (&model.id, &model.root, &model.parent, model.context))
             .collect();
 

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common_engine::{EngineApiKey, EngineClient, EngineLocation};
+use common_engine::{EngineApiKey, EngineClient, EngineIdentity, EngineLocation};
 use http::{HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use scorer_prompt::Engine;
@@ -127,9 +127,16 @@ impl TokenizeClient {
             return Ok(*version);
         }
 
-        let identity = self.http.identify(None).await.map_err(TokenizeError::from);
-        let identity = identity.inspect_err(|error| self.pause(error))?;
+        let answer = self.http.identify(None, &EngineIdentity::default()).await;
+        let answer = answer.map_err(TokenizeError::from);
+        let answer = answer.inspect_err(|error| self.pause(error))?;
+        let identity = answer.identity;
         let version = rules_of(identity.kind, identity.version.as_deref()).unwrap_or_default();
+
+        // After a transient error, the default is a guess for this prompt only.
+        if identity.version.is_none() && !answer.is_complete {
+            return Ok(version);
+        }
         Ok(*self.version.get_or_init(|| version))
     }
 

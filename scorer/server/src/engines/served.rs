@@ -100,7 +100,7 @@ impl ServedModels {
             };
 
             for group in by_weights(list) {
-                let listed = listed_names(&group, &catalog);
+                let listed = listed_names(&group, list.alias(), &catalog);
                 served.add(engine, membership, &listed.base, &group, before, key_policy);
                 names.add_engine(listed, engine);
             }
@@ -192,7 +192,12 @@ fn root_of(model: &ServedModel) -> Option<&str> {
     model.root.as_deref().filter(|root| !root.is_empty())
 }
 
-fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> BaseModelNames {
+/// Only a list of one base model has an `alias`. Several models may share it, so it is never the base name.
+fn listed_names(
+    group: &[&ServedModel],
+    alias: Option<&ServedModel>,
+    catalog: &ModelCatalog,
+) -> BaseModelNames {
     // Among several configured names, one with a tokenizer counts.
     let configured = group
         .iter()
@@ -200,11 +205,12 @@ fn listed_names(group: &[&ServedModel], catalog: &ModelCatalog) -> BaseModelName
         .min_by_key(|(model, _)| model.source.is_none());
 
     let own_name = |name: &str| catalog.own_name(name).to_owned();
+    let names = group.iter().copied().chain(alias);
     BaseModelNames {
         base: configured
             .map_or(&group[0].id, |(model, _)| &model.name)
             .clone(),
-        names: group.iter().map(|model| own_name(&model.id)).collect(),
+        names: names.map(|model| own_name(&model.id)).collect(),
         root: root_of(group[0]).map(own_name),
     }
 }

@@ -59,6 +59,9 @@ struct SharedEngineProperties {
     version: Option<String>,
     /// Without adapters, which change often and which events name.
     models: Vec<ListedModel>,
+    /// See [`ModelList::alias`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    alias: Option<String>,
     only_decodes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     weights_label: Option<String>,
@@ -281,6 +284,7 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
             continue;
         };
 
+        let alias = models.alias().map(|alias| alias.id.clone());
         let models = models.base_models().map(|model| ListedModel {
             id: model.id.clone(),
             root: model.root.clone(),
@@ -289,6 +293,7 @@ fn encode(engines: &[Arc<EngineDescription>]) -> Bytes {
             kind: engine.revision.kind.to_string(),
             version: engine.revision.version.clone(),
             models: models.collect(),
+            alias,
             only_decodes: engine.only_decodes,
             weights_label: engine.revision.weights.label.clone(),
             has_hybrid_cache: engine.revision.has_hybrid_cache,
@@ -323,7 +328,10 @@ impl EngineGroup {
             .into_iter()
             .find(|kind| kind.traits().name == traits.kind);
         let list = json!({ "data": traits.models }).to_string();
-        let models = ModelList::read(list.as_bytes()).map(Arc::new);
+        let models = ModelList::read(list.as_bytes()).map(|list| match &traits.alias {
+            Some(alias) => Arc::new(list.with_alias(alias)),
+            None => Arc::new(list),
+        });
         let revision = EngineRevision {
             kind: kind.unwrap_or_default(),
             version: traits.version,
@@ -394,8 +402,8 @@ mod tests {
     #[test]
     fn engine_descriptions_round_trip_through_json() {
         let list = json!([
-            {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "only_decodes": true,
-                "weights_label": "b", "has_hybrid_cache": true,
+            {"kind": "sglang", "version": "1.0.1", "models": [{"id": "q", "root": "/q"}], "alias": "/new",
+                "only_decodes": true, "weights_label": "b", "has_hybrid_cache": true,
                 "cache_size": {"gpu_tokens": 64, "gpu_blocks": 4, "cpu_tokens": 0},
                 "engines": [{"address": "10.0.0.1:443", "url": "https://engine.example/one",
                     "server_name": "engines.example", "run": 2}]},
