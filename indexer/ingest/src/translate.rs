@@ -10,6 +10,7 @@
 //! the state only as *markers*: index entries which say that the group has a block. Only the GPU's
 //! `BlockStored` events are translated here, and those of offload tiers in [`tiers`].
 
+mod clears;
 mod compat;
 mod early;
 mod engine;
@@ -35,7 +36,6 @@ use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 
 use crate::findings::{FindingKind, Findings};
 use crate::metrics::IngestMetrics;
-use crate::settings::EngineKind;
 use crate::translate::pending::PendingMessage;
 use engine::{KeySpaceInterner, ObservedEngineBehavior};
 use groups::{GroupClassifier, GroupEventAction};
@@ -101,6 +101,7 @@ pub(crate) struct Translator {
     check: Option<EngineHashVerifier>,
     spaces: KeySpaceInterner,
     tiers: tiers::ObservedOffloadTiers,
+    cpu_tier: clears::ObservedCpuTier,
     engine: ObservedEngineBehavior,
     offloaded: OffloadedBlocks,
     early: early::EarlyOffloadedBlocks,
@@ -123,6 +124,7 @@ impl Translator {
             check: hasher.map(|hasher| EngineHashVerifier::new(hasher, DIGESTS)),
             spaces: KeySpaceInterner::default(),
             tiers: tiers::ObservedOffloadTiers::default(),
+            cpu_tier: clears::ObservedCpuTier::default(),
             engine: ObservedEngineBehavior::default(),
             offloaded: OffloadedBlocks::default(),
             early: early::EarlyOffloadedBlocks::default(),
@@ -229,9 +231,11 @@ impl Translator {
             .expire(received.sequence, now, &context.offloaded);
         pending.message.changes.reserve_exact(message.events.len());
         markers::move_behind_blocks(&mut message.events);
+        self.cpu_tier.begin_message(received.sequence, &message);
         for event in message.events {
             self.translate_event(event, &mut pending, context);
         }
+        self.cpu_tier.end_message(received.sequence);
         self.translate_errors(&message.errors, &mut pending, context);
         if context.older_readers {
             self.withhold_from_older_readers(&mut pending, context);
@@ -262,7 +266,8 @@ impl Translator {
                 metrics.add("dropped_medium", events);
             }
             HashedEvent::Stored(store) if store.kind.medium != Medium::Gpu => {
-                self.translate_offloaded(store, pending, context)
+                self.complete_clear(&store, pending);
+                self.translate_offloaded(store, pending, context);
             }
             HashedEvent::Stored(store) => self.translate_store(store, pending, context),
             HashedEvent::Removed { group, events, .. } if !self.groups.has_kept(group.number) => {
@@ -284,14 +289,7 @@ impl Translator {
             }
             HashedEvent::Cleared { medium } => {
                 metrics.add("cleared", 1);
-                let clears_all_media =
-                    self.engine.is_sglang || self.model.engine == EngineKind::Sglang;
-                let medium = if clears_all_media {
-                    medium
-                } else {
-                    Some(medium.unwrap_or(Medium::Gpu))
-                };
-                pending.message.changes.push(Change::Cleared { medium });
+                self.translate_clear(medium, pending);
             }
         }
     }

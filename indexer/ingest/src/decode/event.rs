@@ -36,6 +36,9 @@ pub struct BlockStored {
     /// Whether the event has a name or form that only SGLang uses. False for SGLang's plain stores
     /// on the GPU.
     pub by_sglang: bool,
+    /// Whether the medium is spelled `cpu`, as by Mooncake's connector and `LMCacheConnectorV1`. vLLM's
+    /// own connectors write `CPU`.
+    pub by_external_cache: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

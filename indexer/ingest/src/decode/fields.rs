@@ -28,6 +28,7 @@ pub(super) struct EventFields {
     lora_name: Option<String>,
     pub(super) medium: Option<Medium>,
     by_sglang: bool,
+    by_external_cache: bool,
     extra_keys: Option<Vec<Vec<ExtraKey>>>,
     /// Whether the event has a list of extra keys, even one of only nils.
     lists_extra_keys: bool,
@@ -120,6 +121,7 @@ impl EventFields {
 
         let text = value::text(reader, "medium")?;
         self.by_sglang |= matches!(text, Some("CPU_PINNED" | "DISK" | "EXTERNAL"));
+        self.by_external_cache |= text == Some("cpu");
         let medium = text.map(str::parse).transpose();
         self.medium = medium.map_err(FieldError::Medium)?;
         Ok(())
@@ -199,6 +201,7 @@ impl EventFields {
             lookahead_tokens: lookahead.per_block,
             lookahead_token_ids: lookahead.token_ids,
             by_sglang,
+            by_external_cache: self.by_external_cache,
         })
     }
 

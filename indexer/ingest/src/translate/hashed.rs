@@ -45,6 +45,8 @@ pub(crate) struct HashedMessage {
     pub(crate) unknown_fields: UnknownFields,
     /// Whether an event has a form that only SGLang uses.
     pub(crate) by_sglang: bool,
+    /// See [`BlockStored::by_external_cache`].
+    pub(crate) by_external_cache: bool,
     /// Media with an event of a form that only LMCache uses.
     pub(crate) by_lmcache: MediumSet,
     /// Whether a prompt's first block is named by its tokens alone, as SGLang up to 0.5.5 names
@@ -247,6 +249,7 @@ impl HashedMessage {
 
     fn stored(&mut self, event: &BlockStored, keep_originals: bool) {
         self.by_sglang |= event.by_sglang;
+        self.by_external_cache |= event.by_external_cache;
         let kind = StoreEventAttributes::of(event);
 
         let mut first_tokens = Vec::new();

@@ -6,7 +6,7 @@ use super::models::Models;
 use super::*;
 use crate::ModelSettings;
 use crate::decode::{BlockRemoved, BlockStored, CacheSpecKind, DecodedItem, ExtraKeys};
-use crate::settings::MediumLifetimes;
+use crate::settings::{EngineKind, MediumLifetimes};
 
 mod early;
 mod hash_check;
@@ -53,6 +53,7 @@ fn stored(hashes: &[u64], tokens: u32) -> BlockStored {
         lookahead_tokens: 0,
         lookahead_token_ids: vec![],
         by_sglang: false,
+        by_external_cache: false,
     }
 }
 

@@ -123,6 +123,7 @@ fn meant(event: &Value) -> EngineEvent {
                 lookahead_tokens: lookahead.get(0).map_or(0, |_| 1),
                 lookahead_token_ids: list(lookahead, tokens).concat(),
                 by_sglang: false,
+                by_external_cache: false,
             }))
         }
     }

@@ -57,6 +57,7 @@ fn event(
         lookahead_tokens: 0,
         lookahead_token_ids: vec![],
         by_sglang: false,
+        by_external_cache: false,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Offload tiers, from an engine's bytes to the state's view.
 
+mod clears;
 mod connectors;
 mod isolation;
 
@@ -51,11 +52,7 @@ impl Pipeline {
     }
 
     fn send_payload(&mut self, payload: &[u8]) {
-        let mut reader = PayloadReader::new(PayloadDecodeSettings {
-            limits: DecodeLimits::DEFAULT,
-            keep_originals: Default::default(),
-        });
-        let received = reader.read(self.sequence, None, payload);
+        let received = read(self.sequence, payload);
         self.sequence += 1;
 
         let pending = self.translator.translate(received, &self.context);
@@ -74,9 +71,11 @@ impl Pipeline {
         self.state.apply(&gap, &mut Vec::new());
     }
 
-    fn restart_ingestor(&mut self) {
+    /// Returns the earlier translator.
+    fn restart_ingestor(&mut self) -> Translator {
         let model = Arc::clone(self.translator.model());
-        self.translator = Translator::new(Arc::new(self.publisher()), model);
+        let translator = Translator::new(Arc::new(self.publisher()), model);
+        std::mem::replace(&mut self.translator, translator)
     }
 
     fn publisher(&self) -> Publisher {
@@ -129,6 +128,14 @@ impl Pipeline {
         assert_eq!(findings[0].kind, FindingKind::OddTier);
         findings.remove(0)
     }
+}
+
+fn read(sequence: u64, payload: &[u8]) -> ReceivedMessage {
+    let mut reader = PayloadReader::new(PayloadDecodeSettings {
+        limits: DecodeLimits::DEFAULT,
+        keep_originals: Default::default(),
+    });
+    reader.read(sequence, None, payload)
 }
 
 fn packed(value: &Value) -> Vec<u8> {

@@ -57,6 +57,7 @@ struct Said {
     lora_name: Option<String>,
     medium: Option<Medium>,
     by_sglang: bool,
+    by_external_cache: bool,
     extra_keys: Option<Vec<Vec<ExtraKey>>>,
     lists_extra_keys: bool,
     group: Option<u16>,
@@ -258,6 +259,7 @@ impl Said {
                 let word = text(value, "medium", limits)?;
                 let words = ["CPU_PINNED", "DISK", "EXTERNAL"];
                 self.by_sglang |= word.as_ref().is_some_and(|word| words.contains(&&**word));
+                self.by_external_cache |= word.as_deref() == Some("cpu");
                 self.medium = word.map(|word| word.parse()).transpose()?;
             }
             EXTRA_KEYS => {
@@ -340,6 +342,7 @@ impl Said {
             lookahead_tokens: u8::try_from(lookahead.first().map_or(0, Vec::len)).unwrap(),
             lookahead_token_ids: lookahead.concat(),
             by_sglang,
+            by_external_cache: self.by_external_cache,
         })))
     }
 }

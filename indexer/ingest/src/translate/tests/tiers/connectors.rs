@@ -192,7 +192,7 @@ fn invalid_event_that_may_concern_the_gpu_lowers_trust() {
 }
 
 #[test]
-fn vllm_clear_keeps_cpu_blocks_despite_sglang_medium_name() {
+fn vllm_clear_keeps_disk_blocks_despite_sglang_medium_name() {
     let mut pipeline = Pipeline::plain();
     let block = with(
         store("GPU", &[1], 1, &[0]),
@@ -203,7 +203,7 @@ fn vllm_clear_keeps_cpu_blocks_despite_sglang_medium_name() {
     pipeline.send(&[store("DISK", &[1], 0, &[])]);
 
     pipeline.send(&[Value::Array(vec!["AllBlocksCleared".into()])]);
-    assert_eq!(pipeline.keys_on(Medium::Cpu).len(), 1);
+    assert_eq!(pipeline.keys_on(Medium::Disk).len(), 1);
 }
 
 #[test]
