@@ -109,6 +109,8 @@ const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
             "EndpointInfo.unheard_ms",
             "EndpointInfo.behind",
             "EndpointInfo.stored_cluster",
+            "EndpointInfo.shared_tiers",
+            "EndpointInfo.has_chunks",
             "PeerStanding.engines",
             "PeerStats.engines",
             "EndpointScore.learning",

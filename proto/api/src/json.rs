@@ -31,7 +31,8 @@ names!(trust_reason, TrustReason, Unspecified => "unknown", SharedName => "share
     OtherTokens => "other_tokens", UnknownGroup => "unknown_group", MissingGroup => "missing_group",
     MissedEvents => "missed_events", UpperBound => "upper_bound", Learning => "learning",
     WholeBlocks => "whole_blocks", Learned => "learned", TooManyBlocks => "too_many_blocks",
-    UnreportedBlocks => "unreported_blocks", OtherHashes => "other_hashes");
+    UnreportedBlocks => "unreported_blocks", OtherHashes => "other_hashes",
+    WaitingChunks => "waiting_chunks");
 names!(phase, LearningPhase, Unspecified => "unknown", Checking => "checking", Linking => "linking",
     Done => "done");
 names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine => "engine",

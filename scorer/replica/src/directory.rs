@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use proto_model::{
-    CacheFillTracker, CacheLayout, Delta, Endpoint, FillSample, Holder, IngestorId, KeySpace,
-    Learning, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher, PublisherStatus,
-    Source, SpaceAnnounced, Timestamp,
+    CacheFillTracker, CacheLayout, Delta, Endpoint, Extras, FillSample, Holder, IngestorId,
+    KeySpace, Learning, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher,
+    PublisherStatus, Source, SpaceAnnounced, Timestamp,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -35,6 +35,8 @@ pub struct KnownPublisher {
     /// The holder of its estimated routes.
     pub estimated: Option<Holder>,
     pub spaces: BTreeSet<Arc<KeySpace>>,
+    /// Whether one of `spaces` is for a tier's chunks, such as LMCache's.
+    pub has_chunks: bool,
     pub(crate) groups: AnnouncedGroups,
     /// `None` if the index has missed none of its events, or cannot recover from that.
     pub learning: Option<Learning>,
@@ -92,6 +94,32 @@ impl KnownPublisher {
     #[inline]
     pub fn is_routed_only(&self) -> bool {
         self.status.is_none() && self.holder.is_none() && self.spaces.is_empty()
+    }
+
+    /// Whether chunks wait for a parent that their tier has not announced. Other tiers' copies wait
+    /// only for themselves, as when the GPU has evicted a block while it was being offloaded.
+    #[inline]
+    pub fn has_waiting_chunks(&self) -> bool {
+        self.has_chunks && self.status.as_ref().is_some_and(|status| status.parked > 0)
+    }
+
+    /// Chunks have hidden extras, and another size than the GPU's blocks. An old vLLM hides the extras
+    /// of those too.
+    fn note_spaces(&mut self) {
+        let (hidden, published): (Vec<_>, Vec<_>) = self
+            .spaces
+            .iter()
+            .partition(|space| space.extras == Extras::Hidden);
+
+        let gpu = if published.is_empty() {
+            &hidden[..hidden.len().min(1)]
+        } else {
+            &published
+        };
+        let gpu_sizes: BTreeSet<_> = gpu.iter().map(|space| space.block_size).collect();
+        self.has_chunks = hidden
+            .iter()
+            .any(|space| !gpu_sizes.contains(&space.block_size));
     }
 
     fn holder_of(&mut self, source: Source) -> &mut Option<Holder> {
@@ -506,6 +534,7 @@ impl PublisherDirectory {
             speculative: None,
             estimated: None,
             spaces: BTreeSet::new(),
+            has_chunks: false,
             groups: AnnouncedGroups::default(),
             learning: None,
             fill: CacheFillTracker::default(),
@@ -540,6 +569,7 @@ impl PublisherDirectory {
             None => Arc::new(space.clone()),
         };
         if self.publishers[slot].spaces.insert(Arc::clone(&shared)) {
+            self.publishers[slot].note_spaces();
             self.change_model(&space.model, |model| {
                 *model.spaces.entry(shared).or_default() += 1;
             });
@@ -554,6 +584,7 @@ impl PublisherDirectory {
         if ended.space.holds_markers() {
             self.change_groups(slot, |spaces| spaces.retain(|space| *space != ended.space));
         } else if let Some(space) = self.publishers[slot].spaces.take(&ended.space) {
+            self.publishers[slot].note_spaces();
             self.change_model(&space.model, |model| decrement(&mut model.spaces, &space));
         }
     }

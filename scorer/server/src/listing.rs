@@ -45,9 +45,11 @@ struct ListCursor {
     own_cluster: Option<String>,
 }
 
+/// `shared_media` gives the media that a publisher shares with others.
 pub(crate) fn endpoints(
     engines: &Engines,
     filter: &EndpointFilter,
+    shared_media: impl Fn(&Publisher) -> Vec<String>,
 ) -> Result<ListEndpointsResponse, Failure> {
     let after = ListCursor::of_token(&filter.page_token)?;
     let size = match filter.page_size {
@@ -69,7 +71,12 @@ pub(crate) fn endpoints(
         .iter()
         .map(|(store, known)| {
             let trust = EngineTrust::of_listed(engines, &view, &directories, *store, known);
-            endpoint_info(&view.contents()[*store], known, trust)
+            endpoint_info(
+                &view.contents()[*store],
+                known,
+                trust,
+                shared_media(&known.name),
+            )
         })
         .collect();
     drop(directories);
@@ -84,12 +91,12 @@ pub(crate) fn endpoints(
     })
 }
 
-/// Every endpoint and all sizes, as `kvatlas.v1.Index` has them.
+/// Every endpoint and all sizes, as `kvatlas.v1.Index` has them, but without shared tiers.
 pub fn index_listing(engines: &Engines) -> Result<(Vec<EndpointInfo>, StatsResponse), Failure> {
     let mut all = Vec::new();
     let mut filter = EndpointFilter::default();
     loop {
-        let page = endpoints(engines, &filter)?;
+        let page = endpoints(engines, &filter, |_| Vec::new())?;
         all.extend(page.endpoints);
         if page.next_page_token.is_empty() {
             return Ok((all, stats(engines)));
@@ -171,6 +178,7 @@ fn endpoint_info(
     content: &ReplicaContent,
     known: &KnownPublisher,
     trust: EngineTrust,
+    shared_tiers: Vec<String>,
 ) -> EndpointInfo {
     let status = known.status.as_ref();
     let cursor = status.map(|status| status.cursor);
@@ -216,6 +224,8 @@ fn endpoint_info(
         behind: known.is_behind(trust.unheard_ms),
         learning: learning_info(content, known),
         spaces: known.spaces.iter().map(|space| (&**space).into()).collect(),
+        shared_tiers,
+        has_chunks: known.has_chunks,
     }
 }
 

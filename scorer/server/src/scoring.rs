@@ -28,8 +28,8 @@ pub(crate) use mixed_pool::{merge_renderings, renderings_for};
 
 use std::sync::Arc;
 
-use proto_api::v1::ScoreResponse;
-use proto_api::{Input, ScoreQuery};
+use proto_api::v1::{ListEndpointsResponse, ScoreResponse};
+use proto_api::{Failure, Input, ScoreQuery};
 use proto_model::{BlockKey, Holder};
 use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
@@ -38,6 +38,7 @@ use crate::candidates::CandidateSet;
 use crate::engines::{Engines, ModelEngineGroup, Rendering, RenderingId};
 use crate::error::ScoreError;
 use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
+use crate::listing::{self, EndpointFilter};
 use crate::models::{ModelCatalog, Models, ModelsSettings, PreparedPrompt, PromptTokenizers};
 use crate::peers::PeerSamples;
 use crate::prepare::prepare;
@@ -111,6 +112,16 @@ impl Scoring {
 
     pub(crate) fn engines(&self) -> &Arc<Engines> {
         &self.resolver.engines
+    }
+
+    pub(crate) fn list_endpoints(
+        &self,
+        filter: &EndpointFilter,
+    ) -> Result<ListEndpointsResponse, Failure> {
+        listing::endpoints(self.engines(), filter, |publisher| {
+            let shared = self.shared_tiers.iter().filter(|tier| tier.has(publisher));
+            shared.map(|tier| tier.medium.to_string()).collect()
+        })
     }
 
     pub(crate) fn models(&self) -> &Models {

@@ -156,6 +156,7 @@ impl<'a> TrustEvaluator<'a> {
             (Trust::Suspect, TrustReason::UpperBound,   is_upper_bound),
             (Trust::Partial, TrustReason::UnreportedBlocks, of_counters == Trust::Partial),
             (Trust::Partial, TrustReason::Learning,     is_partial && phase != Some(LearningPhase::Done)),
+            (Trust::Partial, TrustReason::WaitingChunks, known.has_waiting_chunks()),
             (Trust::Partial, TrustReason::WholeBlocks,  layout_gap == Some(InexactLayoutReason::WholeBlocksOnly)),
             (Trust::Partial, TrustReason::Learned,      is_partial),
         ];

@@ -149,9 +149,10 @@ paths:
                     items:
                       type: object
                       properties: {cluster: *text, address: *text, rank: *count, model: *text, incarnation: *count, next_sequence: *count, last_event_us: *count, parked: *count, lost: *count, unheard_ms: *count, behind: {type: boolean}, stored_cluster: *text,
+                        shared_tiers: {type: array, items: {enum: [cpu, disk, remote]}}, has_chunks: {type: boolean},
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
                         trust_reason: &trustReason {description: Why the trust is suspect or partial,
-                          enum: [shared_name, stale, unheard, unreported_blocks, lost_events, too_many_blocks, index_full, other_hashes, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, whole_blocks, learned, unknown]},
+                          enum: [shared_name, stale, unheard, unreported_blocks, lost_events, too_many_blocks, index_full, other_hashes, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, waiting_chunks, whole_blocks, learned, unknown]},
                         learning: {type: object, properties: {phase: &learningPhase {enum: [checking, linking, done, unknown]}, checked_percent: *count, open_questions: *count, hashes_proven: {type: boolean}}},
                         blocks: &media {type: object, properties: {gpu: *count, cpu: *count, disk: *count, remote: *count}},
                         spaces: &spaces {type: array, items: {type: object, properties: {profile: &profile {enum: [content, engine, text, unknown]},
@@ -470,7 +471,7 @@ paths:
               required: [engines, action]
               properties:
                 engines: {type: string, description: "`all`, `model=NAME`, or an engine's name, address or URL"}
-                action: {enum: [load_adapter, unload_adapter, pause, load_weights, resume, reset, post]}
+                action: {enum: [load_adapter, unload_adapter, pause, load_weights, resume, reset, reset_offloaded, post]}
                 name: {type: string, description: The adapter's name}
                 path: {type: string, description: "Where engines read the adapter or the weights; with `post`, the route"}
                 body: {description: "With `post`"}

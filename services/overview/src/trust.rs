@@ -69,6 +69,10 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
              an upper bound"
         }
         TrustReason::Learning => "KV events were missed, so the engine may hold more",
+        TrustReason::WaitingChunks => {
+            "LMCache has stored chunks behind a prefix that it has not announced, so the engine may \
+             hold more"
+        }
         TrustReason::WholeBlocks => {
             "the engine also reuses parts of blocks or windows that KVAtlas has found in no prompt"
         }

@@ -59,7 +59,7 @@ impl Index for GrpcService {
             page_size: request.page_size as usize,
             page_token: request.page_token,
         };
-        let page = listing::endpoints(self.scorer.engines(), &filter)?;
+        let page = self.scorer.scoring().list_endpoints(&filter)?;
         Ok(Response::new(page))
     }
 

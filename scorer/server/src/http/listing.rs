@@ -30,7 +30,7 @@ pub(super) async fn endpoints(
     filter: Result<Query<EndpointFilter>, QueryRejection>,
 ) -> Result<Response, HttpFailure> {
     let filter = json::parameters(filter)?;
-    json::ok_response(&listing::endpoints(http.scorer.engines(), &filter)?)
+    json::ok_response(&http.scorer.scoring().list_endpoints(&filter)?)
 }
 
 pub(super) async fn stats(State(http): State<ScorerHttpState>) -> Result<Response, HttpFailure> {

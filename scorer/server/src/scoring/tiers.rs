@@ -19,7 +19,7 @@ use crate::view::Warnings;
 
 #[derive(Debug)]
 pub(crate) struct SharedTier {
-    medium: Medium,
+    pub(super) medium: Medium,
     /// An empty list means all engines.
     engines: Vec<Candidate>,
 }
@@ -34,7 +34,7 @@ impl SharedTier {
         })
     }
 
-    fn has(&self, publisher: &Publisher) -> bool {
+    pub(super) fn has(&self, publisher: &Publisher) -> bool {
         self.engines.is_empty() || self.engines.iter().any(|engine| engine.matches(publisher))
     }
 }

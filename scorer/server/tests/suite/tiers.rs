@@ -3,21 +3,27 @@
 use std::ops::Range;
 
 use proto_api::{Input, ScoreQuery};
-use proto_model::{CacheSalt, Change, Medium};
+use proto_model::{CacheSalt, Change, EngineHash, Extras, KeySpace, Medium};
 use scorer_server::{ModelsSettings, ScorerSettings, SharedTierSettings};
 
+use crate::common::trust::agreed_trust;
 use crate::common::{World, by_medium, publisher, reusable, space, stored, tokens};
 
 /// Announces some of the prompt's ten blocks of 4 tokens.
 async fn holds(world: &World, address: &str, held: Range<usize>, medium: Medium) {
     let space = space("m", None, 4);
-    let mut change = stored(&space, &tokens(1, 40), medium);
+    let change = part_of_prompt(&space, held, medium);
+    let engine = publisher(address, 0);
+    world.publish(&engine, &space, vec![change]).await;
+}
+
+fn part_of_prompt(space: &KeySpace, held: Range<usize>, medium: Medium) -> Change {
+    let mut change = stored(space, &tokens(1, 40), medium);
     if let Change::Stored { parent, blocks, .. } = &mut change {
         *parent = held.start.checked_sub(1).map(|last| blocks[last].hash);
         *blocks = blocks[held].to_vec();
     }
-    let engine = publisher(address, 0);
-    world.publish(&engine, &space, vec![change]).await;
+    change
 }
 
 fn query(prompt_tokens: u32, candidates: &[&str]) -> ScoreQuery {
@@ -156,4 +162,50 @@ async fn shared_tier_counts_only_among_its_engines_and_up_to_a_gap() {
     holds(&world, "other", 0..4, Medium::Disk).await;
     let named = query(41, &["b", "c", "other", "stranger"]);
     assert_eq!(predicted(&world, named).await, "b=36 c=8 other=16");
+}
+
+async fn trust_of_engine(world: &World) -> Vec<String> {
+    let answer = world.score(query(41, &[])).await.expect("an answer");
+    agreed_trust(&world.scorer, &answer)
+}
+
+#[tokio::test]
+async fn engine_is_partial_while_chunks_wait_for_their_parent() {
+    let world = World::new().await;
+    let engine = publisher("a", 0);
+    let chunks = KeySpace {
+        extras: Extras::Hidden,
+        ..space("m", None, 8)
+    };
+    let [first, rest] = [0..1, 1..5].map(|held| part_of_prompt(&chunks, held, Medium::Cpu));
+    holds(&world, "a", 0..2, Medium::Gpu).await;
+
+    world.publish(&engine, &chunks, vec![rest]).await;
+    assert_eq!(trust_of_engine(&world).await, ["partial waiting_chunks"]);
+
+    world.publish(&engine, &chunks, vec![first]).await;
+    assert_eq!(trust_of_engine(&world).await, ["exact none"]);
+}
+
+#[tokio::test]
+async fn engine_stays_exact_while_the_copy_of_an_evicted_block_waits() {
+    let world = World::new().await;
+    let late_copy = Change::StoredByHash {
+        medium: Medium::Cpu,
+        group: 0,
+        space: 0,
+        hashes: vec![EngineHash(7)],
+    };
+    // An ingestor that has yet to see a GPU block stores a copy in such a space.
+    let copies = KeySpace {
+        extras: Extras::Hidden,
+        ..space("m", None, 4)
+    };
+    holds(&world, "a", 0..2, Medium::Gpu).await;
+
+    world
+        .publish(&publisher("a", 0), &copies, vec![late_copy])
+        .await;
+
+    assert_eq!(trust_of_engine(&world).await, ["exact none"]);
 }

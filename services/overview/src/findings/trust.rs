@@ -76,6 +76,13 @@ fn lack_of_trust(
             "if this lasts while the engine serves long prompts, it probably has fewer groups. Restart \
              it, so that KVAtlas gets all its events",
         ),
+        TrustReason::WaitingChunks => (
+            "a KV event for every chunk of a prompt",
+            "Score is too low for these prompts, and routing estimates them. LMCache announces a prefix \
+             only when it stores it, so an engine's restart does not help. With LMCacheMPConnector, run \
+             `kvatlas pool pause && kvatlas pool resume`, which aborts running requests and empties both \
+             the GPUs' caches and LMCache",
+        ),
 
         // The first six have findings of their own, and the others need no operator.
         TrustReason::Stale
@@ -188,7 +195,8 @@ fn stays_suspect(
 }
 
 fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
-    if endpoint.parked == 0 || endpoint.learning.is_some() {
+    let is_reason = endpoint.trust_reason() == TrustReason::WaitingChunks;
+    if endpoint.parked == 0 || endpoint.learning.is_some() || is_reason {
         return None;
     }
 
@@ -313,6 +321,22 @@ mod tests {
                     .all(|found| found.seen.ends_with(meaning_of(reason)))
             );
         }
+    }
+
+    #[test]
+    fn waiting_chunks_are_one_finding_with_the_scorers_reason() {
+        let mut engine = EndpointInfo {
+            lost: 0,
+            ..lossy(Trust::Partial, None)
+        };
+        engine.set_trust_reason(TrustReason::WaitingChunks);
+
+        let [found] = of_fleet(&engine, true).try_into().unwrap();
+
+        assert!(
+            found.seen.starts_with("trust partial: LMCache"),
+            "{found:?}"
+        );
     }
 
     #[test]
