@@ -168,6 +168,18 @@ impl Engine {
         self.scheduler.cache.reset()
     }
 
+    /// Empties the CPU tier. The tiers behind it stay.
+    pub fn reset_connector(&mut self) {
+        self.scheduler.cache.cpu.clear();
+    }
+
+    /// Frees the blocks of the running requests, which then wait again.
+    pub fn preempt_all(&mut self) {
+        while !self.scheduler.running.is_empty() {
+            self.scheduler.preempt_newest();
+        }
+    }
+
     pub fn load(&self) -> Load {
         let mut load = self.scheduler.load();
         load.waiting += self.arriving.len() + self.fetching.len();

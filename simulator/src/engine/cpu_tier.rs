@@ -103,6 +103,12 @@ impl CpuTier {
         self.announce(new);
     }
 
+    /// vLLM publishes no event for this.
+    pub(crate) fn clear(&mut self) {
+        self.last_use.clear();
+        self.by_last_use.clear();
+    }
+
     /// Notes the use of a prompt's blocks, so that its end is evicted before its beginning.
     pub(crate) fn touch(&mut self, links: &[ChainedBlockHash]) {
         for link in links.iter().rev() {

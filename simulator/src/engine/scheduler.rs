@@ -108,16 +108,21 @@ impl Scheduler {
     /// free. False if the sequence itself was preempted.
     fn make_room(&mut self, index: usize, tokens: usize, plan: &mut StepPlan) -> bool {
         while !self.cache.allocate(&mut self.running[index], &[], tokens) {
-            let mut last = self.running.pop().expect("the one at this index");
-            self.cache.free(&mut last);
-            self.waiting.push_front(last);
-            self.totals.preemptions += 1;
+            self.preempt_newest();
             plan.preempted = true;
             if self.running.len() == index {
                 return false;
             }
         }
         true
+    }
+
+    pub(super) fn preempt_newest(&mut self) {
+        if let Some(mut newest) = self.running.pop() {
+            self.cache.free(&mut newest);
+            self.waiting.push_front(newest);
+            self.totals.preemptions += 1;
+        }
     }
 
     fn schedule_waiting(&mut self, now: Duration, plan: &mut StepPlan) {

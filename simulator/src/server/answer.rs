@@ -208,7 +208,7 @@ fn check(
     })
 }
 
-async fn whole(ongoing: OngoingRequest) -> Response {
+async fn whole(mut ongoing: OngoingRequest) -> Response {
     let mut ready = 0;
     while ready < ongoing.reply.length() {
         match ongoing.wait_beyond(ready).await {
@@ -237,7 +237,7 @@ fn truncated(ongoing: &OngoingRequest, ready: usize) -> Response {
 fn streamed(ongoing: OngoingRequest) -> Response {
     let opening = render::opening(&ongoing).map(|events| Ok(Bytes::from(events)));
     let events = stream::try_unfold(Some((ongoing, 0)), |state| async move {
-        let Some((ongoing, sent)) = state else {
+        let Some((mut ongoing, sent)) = state else {
             return Ok::<_, io::Error>(None);
         };
         let ready = match ongoing.wait_beyond(sent).await {

@@ -1,7 +1,8 @@
-//! The routes of vLLM 0.32's development mode: pause and sleep.
+//! The routes of vLLM 0.32's development mode: pause, sleep and new weights.
 //!
-//! Requests wait in both states and appear in no metric, and `/health` stays 200. Running requests
-//! go on afterwards, as with vLLM's `mode=keep`.
+//! Pause and sleep abort the running requests, unless the query has `mode=keep`. They empty the prefix
+//! cache and the CPU tier, with one event. New requests wait and appear in no metric, and `/health`
+//! stays 200.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,18 +24,13 @@ pub(crate) fn routes() -> Router<Arc<SharedEngineState>> {
         .route("/resume", post(resume))
         .route("/sleep", post(sleep))
         .route("/wake_up", post(wake_up))
+        .route("/collective_rpc", post(collective_rpc))
         .route("/is_paused", is_halted("is_paused"))
         .route("/is_sleeping", is_halted("is_sleeping"))
 }
 
 async fn pause(State(shared): Engine, Query(query): Query<HashMap<String, String>>) -> Json<Value> {
-    shared.activity.send_replace(SleepState::Paused);
-    if query
-        .get("clear_cache")
-        .is_none_or(|clear| clear != "false")
-    {
-        shared.reset_prefix_caches().await;
-    }
+    halt(&shared, SleepState::Paused, &query).await;
     Json(json!({"status": "paused"}))
 }
 
@@ -43,9 +39,28 @@ async fn resume(engine: Engine) -> Json<Value> {
     Json(json!({"status": "resumed"}))
 }
 
-async fn sleep(State(shared): Engine) {
-    shared.activity.send_replace(SleepState::Asleep);
-    shared.reset_prefix_caches().await;
+async fn sleep(State(shared): Engine, Query(query): Query<HashMap<String, String>>) {
+    halt(&shared, SleepState::Asleep, &query).await;
+}
+
+async fn halt(shared: &SharedEngineState, state: SleepState, query: &HashMap<String, String>) {
+    let has_option = |name: &str, value: &str| query.get(name).is_some_and(|it| it == value);
+
+    shared.activity.send_replace(state);
+    if !has_option("mode", "keep") {
+        shared.call_ranks(Command::AbortAll).await;
+    }
+
+    if !has_option("clear_cache", "false") {
+        shared.call_ranks(Command::PreemptAll).await;
+        shared.reset_prefix_caches().await;
+        shared.call_ranks(Command::ResetConnector).await;
+    }
+}
+
+/// Loads weights, which changes no cache.
+async fn collective_rpc() -> Json<Value> {
+    Json(json!({"results": [null]}))
 }
 
 async fn wake_up(State(shared): Engine) {

@@ -35,6 +35,9 @@ pub(crate) enum Command {
     Holds(Vec<ChainedBlockHash>, oneshot::Sender<Vec<bool>>),
     /// Clears the prefix cache. Answers false if blocks are in use.
     Reset(oneshot::Sender<bool>),
+    ResetConnector(oneshot::Sender<()>),
+    AbortAll(oneshot::Sender<()>),
+    PreemptAll(oneshot::Sender<()>),
     Ping(oneshot::Sender<()>),
     /// Starts again with an empty cache.
     Restart(oneshot::Sender<Result<()>>),
@@ -246,6 +249,23 @@ impl Driver {
                     self.publish(&events).await;
                 }
                 let _ = done.send(is_reset);
+            }
+            Command::ResetConnector(done) => {
+                self.engine.reset_connector();
+                let _ = done.send(());
+            }
+            Command::AbortAll(done) => {
+                for (id, outbox) in self.outboxes.drain() {
+                    self.engine.abort(id);
+                    outbox.end(GenerationEndReason::Aborted);
+                }
+                self.update_state(self.engine.load());
+                self.report(self.engine.load());
+                let _ = done.send(());
+            }
+            Command::PreemptAll(done) => {
+                self.engine.preempt_all();
+                let _ = done.send(());
             }
             Command::Ping(done) => {
                 let _ = done.send(());

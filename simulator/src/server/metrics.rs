@@ -68,7 +68,9 @@ impl RequestMetrics {
             Some(GenerationEndReason::Complete) if by_stop => self.count("stop", 1),
             Some(GenerationEndReason::Complete) => self.count("length", 1),
             Some(GenerationEndReason::Refused) => {}
-            Some(GenerationEndReason::Cut) | None => self.count("abort", 1),
+            Some(GenerationEndReason::Aborted | GenerationEndReason::Cut) | None => {
+                self.count("abort", 1)
+            }
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) enum InterruptionCause {
 impl OngoingRequest {
     /// Waits for more than `sent` tokens, subject to the injected faults. Returns how many tokens
     /// may be sent in all.
-    pub(crate) async fn wait_beyond(&self, sent: usize) -> Result<usize, InterruptionCause> {
+    pub(crate) async fn wait_beyond(&mut self, sent: usize) -> Result<usize, InterruptionCause> {
         let faults = self.shared.faults.borrow().clone();
         if faults.die_after_tokens.is_some_and(|limit| sent >= limit) {
             return Err(InterruptionCause::Cut);
@@ -63,6 +63,10 @@ impl OngoingRequest {
             Some(GenerationEndReason::Cut | GenerationEndReason::Refused)
         ) {
             return Err(InterruptionCause::Cut);
+        }
+        if progress.end == Some(GenerationEndReason::Aborted) {
+            self.reply.abort_after(progress.generated);
+            return Ok(self.reply.length());
         }
         let faults = self.shared.faults.borrow();
         let limits = [faults.die_after_tokens, faults.hold_after_tokens];
@@ -138,6 +142,8 @@ pub(crate) struct Progress {
 pub(crate) enum GenerationEndReason {
     Complete,
     Refused,
+    /// By a pause or by sleep.
+    Aborted,
     /// The engine stopped or restarted.
     Cut,
 }

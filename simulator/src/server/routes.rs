@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 use super::answer::ErrorReply;
 use super::body::Api;
+use super::driver::Command;
 use super::shared::{Faults, Incarnation, SharedEngineState};
 use super::{answer, development, metrics};
 use crate::engine::VllmVersion;
@@ -176,10 +177,16 @@ async fn version(State(shared): Engine) -> Response {
     Json(json!({"version": version})).into_response()
 }
 
-/// vLLM answers 200 whether or not it could.
-async fn reset_prefix_cache(State(shared): Engine) -> Response {
-    let reset = shared.reset_prefix_caches().await;
-    Json(json!({"reset": reset})).into_response()
+/// vLLM answers 200 whether or not it could. It resets the connector in either case.
+async fn reset_prefix_cache(
+    State(shared): Engine,
+    Query(query): Query<HashMap<String, String>>,
+) -> Response {
+    let is_reset = shared.reset_prefix_caches().await;
+    if query.get("reset_external").is_some_and(|it| it == "true") {
+        shared.call_ranks(Command::ResetConnector).await;
+    }
+    Json(json!({"success": is_reset})).into_response()
 }
 
 async fn exposition(State(shared): Engine) -> Response {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::SimConfig;
 use super::disaggregation::PendingKvTransfers;
@@ -167,6 +167,12 @@ impl SharedEngineState {
             are_reset &= rank.call(Command::Reset).await == Some(true);
         }
         are_reset
+    }
+
+    pub(crate) async fn call_ranks(&self, command: fn(oneshot::Sender<()>) -> Command) {
+        for rank in &self.ranks {
+            rank.call(command).await;
+        }
     }
 
     /// Simulates a crash and a restart: connections are cut, caches are empty, and messages are

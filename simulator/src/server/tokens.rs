@@ -121,6 +121,7 @@ pub(crate) struct Reply {
     words: Vec<ReplyToken>,
     /// Whether a stop token ends the reply.
     pub(crate) stops: bool,
+    is_aborted: bool,
 }
 
 impl Reply {
@@ -144,6 +145,7 @@ impl Reply {
         Self {
             words,
             stops: end.is_some(),
+            is_aborted: false,
         }
     }
 
@@ -160,8 +162,20 @@ impl Reply {
         self.words[tokens].iter().map(|word| &*word.text).collect()
     }
 
+    /// Ends the reply with the token after these, because a stream's last chunk needs one.
+    pub(crate) fn abort_after(&mut self, tokens: usize) {
+        self.words.truncate(tokens + 1);
+        self.is_aborted = true;
+    }
+
     pub(crate) fn finish_reason(&self) -> &'static str {
-        if self.stops { "stop" } else { "length" }
+        if self.is_aborted {
+            "abort"
+        } else if self.stops {
+            "stop"
+        } else {
+            "length"
+        }
     }
 }
 

@@ -111,3 +111,47 @@ async fn metrics_say_idle_until_the_first_step_has_ended() {
     assert_eq!(metric(&engine, "prompt_tokens_total").await, 0.0);
     asked.abort();
 }
+
+#[tokio::test]
+async fn only_a_pause_sleep_and_an_external_reset_empty_the_cpu_tier() {
+    for (path, keeps_tier) in [
+        ("/reset_prefix_cache", true),
+        ("/reset_prefix_cache?reset_external=true", false),
+        ("/pause?clear_cache=false", true),
+        ("/pause", false),
+        ("/sleep", false),
+    ] {
+        let mut config = newest();
+        config.engine.cpu_tokens = 10_000;
+        let engine = EngineSim::start(config).await.unwrap();
+        let (at, body) = (engine.address(), chat(&"hi ".repeat(60), 1));
+        post(at, PATH, &body).await;
+
+        send(at, "POST", path, "").await;
+        send(at, "POST", "/resume", "").await;
+
+        let (_, answer) = post(at, PATH, &body).await;
+        assert_eq!(cached(&answer) > 0, keeps_tier, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn running_request_prevents_a_reset_until_a_pause_aborts_it() {
+    let config = SimConfig {
+        speed: 1.0,
+        ..newest()
+    };
+    let engine = EngineSim::start(config).await.unwrap();
+    let at = engine.address();
+    let mut body = chat("hi", 30_000);
+    body["stream"] = json!(true);
+    let mut running = send(at, "POST", PATH, body.to_string()).await;
+    running.frame().await.unwrap().unwrap();
+    let reset = async || text(send(at, "POST", "/reset_prefix_cache", "").await).await;
+
+    assert_eq!(reset().await, r#"{"success":false}"#);
+
+    send(at, "POST", "/pause", "").await;
+    assert!(text(running).await.contains(r#""finish_reason":"abort""#));
+    assert_eq!(reset().await, r#"{"success":true}"#);
+}

@@ -125,8 +125,8 @@ impl InjectedOutage {
             Self::DeadCore => faults.core = EngineCoreState::Dead,
             Self::Stalled => faults.core = EngineCoreState::Stalled,
             Self::Failing => faults.fail_containing = Some(String::new()),
-            Self::Asleep => administer(engine, "/sleep").await?,
-            Self::Paused => administer(engine, "/pause").await?,
+            Self::Asleep => administer(engine, "/sleep?mode=keep").await?,
+            Self::Paused => administer(engine, "/pause?mode=keep").await?,
         }
         engine.set_faults(faults);
         Ok(())
