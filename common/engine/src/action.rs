@@ -21,6 +21,9 @@ pub enum Action {
     },
     Resume,
     Reset,
+    /// Also resets vLLM's KV connector, whose cache other engines may share. A process of 0.5.0 would
+    /// ignore a field of `Reset`, but it refuses an unknown action.
+    ResetOffloaded,
     /// Any route, the same for all kinds.
     Post {
         path: String,
@@ -52,6 +55,9 @@ impl Action {
             (Self::Pause, EngineKind::Vllm) => ("/pause", json!({})),
             (Self::Resume, EngineKind::Vllm) => ("/resume", json!({})),
             (Self::Reset, EngineKind::Vllm) => ("/reset_prefix_cache", json!({})),
+            (Self::ResetOffloaded, EngineKind::Vllm) => {
+                ("/reset_prefix_cache?reset_external=true", json!({}))
+            }
 
             (Self::LoadAdapter { name, path }, EngineKind::Sglang) => (
                 "/load_lora_adapter",
@@ -65,7 +71,7 @@ impl Action {
             }
             (Self::Pause, EngineKind::Sglang) => ("/pause_generation", json!({})),
             (Self::Resume, EngineKind::Sglang) => ("/continue_generation", json!({})),
-            (Self::Reset, EngineKind::Sglang) => ("/flush_cache", json!({})),
+            (Self::Reset | Self::ResetOffloaded, EngineKind::Sglang) => ("/flush_cache", json!({})),
 
             _ => return None,
         };

@@ -111,21 +111,6 @@ impl ConnectionArgs {
         Ok(usual)
     }
 
-    /// Like [`Self::grpc_url`], but silent and without the fallback to the usual port.
-    pub(crate) async fn known_grpc_url(&self) -> Option<String> {
-        if let Some(server) = &self.server {
-            return Some(server.clone());
-        }
-
-        let http = self.http_url();
-        let (_status, text) = self.get(&format!("{http}/v1/ports")).await.ok()?;
-        let ports: PortsAnswer = serde_json::from_str(&text).ok()?;
-        match ports.grpc {
-            Some(port) => Some(url_with_port(Some(&http), port)),
-            None => first_listening(&self.scorer_urls(&ports.scorers, &http)).await,
-        }
-    }
-
     /// The URLs of the `scorers` that the process at `http` names. A token never goes to one of
     /// them in plaintext.
     fn scorer_urls(&self, scorers: &[String], http: &str) -> Vec<String> {

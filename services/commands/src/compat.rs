@@ -26,3 +26,8 @@ pub(crate) fn endpoint_state(endpoint: &EndpointListing) -> Option<&'static str>
     }
     Some(if endpoint.drained { "draining" } else { "open" })
 }
+
+/// Whether the answer to `POST /v1/pool/administer` is that of 0.5.0 to `pool reset --offloaded`.
+pub(crate) fn lacks_offloaded_reset(status: u16, text: &str) -> bool {
+    status == 422 && text.contains("unknown variant `reset_offloaded`")
+}

@@ -1,6 +1,7 @@
 //! `kvatlas pool`: lists, adds, drains and removes the endpoints that requests go to.
 
 mod administer;
+mod cache_notes;
 mod drain;
 
 use std::collections::BTreeMap;

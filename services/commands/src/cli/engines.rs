@@ -9,7 +9,8 @@ use serde_json::Value;
 pub(crate) enum EngineAction {
     /// Load a LoRA adapter on the engines.
     LoadAdapter {
-        /// The adapter's name, which requests use as their model.
+        /// The adapter's name, which requests use as their model. Clients that reach SGLang directly
+        /// must use BASE_MODEL:NAME.
         name: String,
         /// The path from which the engines read the adapter.
         path: String,
@@ -23,7 +24,9 @@ pub(crate) enum EngineAction {
         #[command(flatten)]
         target: EngineSelectionArgs,
     },
-    /// Pause the engines and abort their running requests.
+    /// Pause the engines and abort their running requests. At vLLM, this empties the caches.
+    ///
+    /// vLLM empties the same caches as with `reset --offloaded`, even those that other engines share.
     Pause(EngineSelectionArgs),
     /// Load new model weights on the engines.
     LoadWeights {
@@ -34,8 +37,15 @@ pub(crate) enum EngineAction {
     },
     /// Resume paused engines.
     Resume(EngineSelectionArgs),
-    /// Clear the engines' prefix caches.
-    Reset(EngineSelectionArgs),
+    /// Clear the prefix caches of paused or idle engines.
+    Reset {
+        /// Also empty the cache of vLLM's KV connector: its CPU tier, or a whole Mooncake store or
+        /// LMCache server, which other engines may share. Files and objects stay.
+        #[arg(long)]
+        offloaded: bool,
+        #[command(flatten)]
+        target: EngineSelectionArgs,
+    },
     /// Send a POST request to any path of the engines.
     Post {
         /// The URL path, such as '/pause?mode=keep'.
@@ -73,7 +83,14 @@ impl From<EngineAction> for Administration {
             EngineAction::Pause(target) => (Action::Pause, target),
             EngineAction::LoadWeights { path, target } => (Action::LoadWeights { path }, target),
             EngineAction::Resume(target) => (Action::Resume, target),
-            EngineAction::Reset(target) => (Action::Reset, target),
+            EngineAction::Reset {
+                offloaded: false,
+                target,
+            } => (Action::Reset, target),
+            EngineAction::Reset {
+                offloaded: true,
+                target,
+            } => (Action::ResetOffloaded, target),
             EngineAction::Post { path, body, target } => (Action::Post { path, body }, target),
         };
 

@@ -33,5 +33,6 @@ mod requesters;
 mod rollout;
 #[cfg(target_os = "linux")]
 mod shortages;
+mod tiers;
 mod traces;
 mod typed;
