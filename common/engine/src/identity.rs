@@ -28,8 +28,11 @@ pub struct EngineIdentity {
     /// The name that SGLang's model had at its launch.
     pub served_name: Option<String>,
     /// The data-parallel ranks that take the requests to this address. SGLang's metrics have those of
-    /// one node instead. Empty if the engine has only one rank, or does not say.
+    /// one node instead. Empty if the engine has always had one rank, or does not say.
     pub ranks: Range<u32>,
+    /// vLLM's ranks behind this address that publish KV events, in order. Each node has its own flags, so
+    /// there may be further ranks.
+    pub publishing_ranks: Vec<u32>,
     /// `None`: the engine does not say.
     pub event_sources: Option<Vec<KvEventSockets>>,
     /// `None`: the engine does not say.
@@ -172,6 +175,7 @@ impl Queries<'_> {
             && let Some(by_rank) = self.json("/kv_event_sources").await
         {
             identity.event_sources = self.client.vllm_sources(&by_rank);
+            identity.publishing_ranks = publishing_ranks(&by_rank);
         }
         identity
     }
@@ -294,11 +298,43 @@ fn sglang_ranks(server_info: &Value) -> Range<u32> {
         .unwrap_or_else(|| size("dp_size").saturating_mul(size("attn_dp_size")))
         .min(RANKS_MAX as u64) as u32;
 
-    match listener["dp_rank"].as_u64() {
-        _ if count <= 1 => 0..0,
-        Some(own) if own < count.into() => own as u32..own as u32 + 1,
-        _ => 0..count,
+    let present = match listener["dp_rank"].as_u64() {
+        Some(own) if count > 1 && own < count.into() => return own as u32..own as u32 + 1,
+        Some(_) => count,
+        None => elastic_rank_count(server_info).unwrap_or(count),
+    };
+    if count.max(present) > 1 {
+        0..present
+    } else {
+        0..0
     }
+}
+
+/// The present ranks of an SGLang that `/scale_elastic_ep` can resize. Its sizes stay those of its launch.
+fn elastic_rank_count(server_info: &Value) -> Option<u32> {
+    server_info["max_ep_size"].as_u64()?;
+    let states = server_info["internal_states"].as_array()?;
+    let attention_ranks = server_info["attn_dp_size"].as_u64().unwrap_or(1);
+
+    // Each rank adds its state, unless the first one passes commands on to the others.
+    let is_broadcast = server_info["enable_dp_attention_local_control_broadcast"] == false;
+    let count = if is_broadcast && attention_ranks > 1 {
+        let gpus = states.first()?["effective_ep_size"].as_u64()?;
+        gpus.checked_div(server_info["tp_size"].as_u64()? / attention_ranks)?
+    } else {
+        states.len() as u64
+    };
+    (count > 0).then_some(count.min(RANKS_MAX as u64) as u32)
+}
+
+fn publishing_ranks(by_rank: &Value) -> Vec<u32> {
+    let keys = by_rank
+        .as_object()
+        .into_iter()
+        .flat_map(|ranks| ranks.keys());
+    let mut ranks = Vec::from_iter(keys.filter_map(|rank| rank.parse().ok()).take(RANKS_MAX));
+    ranks.sort_unstable();
+    ranks
 }
 
 fn role(info: &Value) -> Option<TransferRole> {
@@ -381,6 +417,33 @@ mod tests {
         info["deployment_info"] = json!({"dp_size": 3, "dp_rank": 1});
         assert_eq!(ports(&client().sglang_sources(&info)), expected[1..]);
         assert_eq!(client().sglang_sources(&Value::Null), []);
+    }
+
+    #[test]
+    fn sglang_ranks_follow_a_resize_only_if_the_engine_is_elastic() {
+        for (launched, max_ep_size, is_local, states, expected) in [
+            (2, Some(16), true, 4, 0..4),
+            (4, Some(16), true, 1, 0..1),
+            (1, Some(16), true, 2, 0..2),
+            (1, Some(16), true, 1, 0..0),
+            (4, Some(16), true, 0, 0..4),
+            (4, Some(8), false, 1, 0..3),
+            (4, None, false, 1, 0..4),
+        ] {
+            let info = json!({
+                "tp_size": 2 * launched, "attn_dp_size": launched, "max_ep_size": max_ep_size,
+                "enable_dp_attention_local_control_broadcast": is_local,
+                "kv_events": {"dp_size": launched, "endpoint_port_base": 5600},
+                "internal_states": vec![json!({"effective_ep_size": 6}); states],
+            });
+
+            assert_eq!(
+                client().sglang_sources(&info).len(),
+                expected.len().max(1),
+                "{info}"
+            );
+            assert_eq!(sglang_ranks(&info), expected, "{info}");
+        }
     }
 
     #[test]

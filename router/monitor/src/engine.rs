@@ -36,7 +36,7 @@ use self::shared_address::SharedAddressDetector;
 use self::weights::ReportedWeights;
 use crate::engines::SharedPoolState;
 use crate::health::{CauseExplanation, Health, ReportedActivity};
-use crate::poll::{EarlyPollTrigger, P2pPortReachability, ScrapeSharingState};
+use crate::poll::{EarlyPollTrigger, P2pPortReachability, RankCount, ScrapeSharingState};
 use crate::{
     AdapterCommandRecord, Cause, EngineMetricsSample, EngineState, HealthTier, Peer,
     UnusableMetricsReason,
@@ -109,6 +109,7 @@ pub(crate) struct ObservedEngineProcess {
     /// `None` if the next check has to query the identity.
     pub(crate) identified_at: Option<Instant>,
     pub(crate) listed: ListedModels,
+    pub(crate) rank_count: RankCount,
     /// `None` if the engine does not show its configuration.
     pub(crate) configured_connector: Option<KvConnector>,
     pub(crate) reported_weights: Option<ReportedWeights>,
@@ -289,9 +290,10 @@ impl Engine {
     pub fn description(&self) -> Option<EngineDescription> {
         let process = self.process.lock();
         let identity = process.identity.clone()?;
+        let present_ranks = process.present_ranks();
         let ranks = match self.last_load() {
-            Some(load) if identity.ranks.is_empty() => load.rank_numbers().collect(),
-            _ => identity.ranks.collect(),
+            Some(load) if present_ranks.is_empty() => load.rank_numbers().collect(),
+            _ => present_ranks.collect(),
         };
 
         // Weights that are replaced in place keep their tokenizer. So the reported weights are left out, or
@@ -372,7 +374,7 @@ impl Engine {
         if has_restarted {
             self.restarted();
         } else if !has_same_ranks {
-            *self.numbering.lock() = RankNumbering::default();
+            *self.numbering.lock() = RankNumbering::after_change();
             self.process.lock().identified_at = None;
             self.shared.description_changed();
         }
@@ -413,6 +415,7 @@ impl Engine {
         process.cache_size = CacheSize::default();
         process.identified_at = None;
         process.forget_served_name();
+        process.rank_count.forget();
         drop(process);
         tracing::info!(
             endpoint = self.endpoint.name,

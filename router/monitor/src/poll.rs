@@ -11,6 +11,7 @@
 //! | [`Engines::relist`] | lists the models of all engines | 5 times and 1,000 engines a second |
 //! | [`Engines::find_woken`], [`Engines::poll_sleeping`] | polls the sleeping engines | the same |
 //! | [`Engine::check_soon`] | checks that engine | 5 times a second |
+//! | [`Engine::rank_refused`], [`Engine::rank_may_be_refused`] | asks that engine for its identity and ranks | once in 5 s |
 //! | [`Engine::refuses_fetches_at`] | probes that engine's P2P ports | once for each new port |
 
 mod check;
@@ -18,6 +19,7 @@ mod connector;
 mod generation;
 mod p2p_ports;
 mod pace;
+mod rank_count;
 mod reach;
 mod relist;
 mod scrape;
@@ -40,6 +42,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use self::p2p_ports::P2pPortReachability;
 pub use self::pace::InFlightLoadSource;
 pub(crate) use self::pace::ScrapePace;
+pub(crate) use self::rank_count::RankCount;
 pub(crate) use self::relist::RelistQueue;
 use self::scrape::Scraper;
 pub use self::sharing::SampleExchange;

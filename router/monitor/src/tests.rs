@@ -10,6 +10,7 @@ mod pace;
 mod paths;
 mod polls;
 mod pools;
+mod rank_count;
 mod reach;
 mod recordings;
 mod relist;

@@ -289,9 +289,8 @@ impl Ticket {
                 };
 
                 let TicketEndpoint { engine, picked } = &self.endpoints[self.serving];
-                let may_be_rank = picked.rank.is_some() && !engine.accepts_ranks();
-                if is_trusted && status == 400 && may_be_rank {
-                    engine.rank_refused(self.placed_at);
+                if is_trusted && status == 400 && picked.rank.is_some() {
+                    engine.rank_may_be_refused(self.placed_at);
                 }
 
                 self.respond(status, is_trusted);

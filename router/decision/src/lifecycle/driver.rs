@@ -220,11 +220,7 @@ impl TrackedRequest {
             Effect::FailAttempt(status) => self.fail_attempt(status),
             Effect::CheckEngine => self.engine.check_soon(),
             Effect::AcceptRank => self.engine.rank_accepted(),
-            Effect::RefuseUnprovenRank => {
-                if !self.engine.accepts_ranks() {
-                    self.engine.rank_refused(self.summary.arrived);
-                }
-            }
+            Effect::RefuseUnprovenRank => self.engine.rank_may_be_refused(self.summary.arrived),
 
             Effect::NoteResponse => self.with_pending_prefix(PendingPrefix::note_response),
             Effect::NoteFirstToken => self.note_first_token(),

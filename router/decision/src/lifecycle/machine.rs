@@ -78,7 +78,7 @@ pub(super) enum Effect<'a> {
     /// Has the monitor ask for the engine's models and health.
     CheckEngine,
     AcceptRank,
-    /// Notes a refusal of the rank, unless the engine is known to take ranks.
+    /// Notes a refusal of the rank. An engine that is known to take ranks is only asked for its ranks.
     RefuseUnprovenRank,
 
     NoteResponse,

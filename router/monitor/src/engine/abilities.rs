@@ -59,11 +59,10 @@ impl Engine {
         self.reported(|identity| identity.bootstrap_port)
     }
 
-    /// See [`EngineIdentity::ranks`]. `None` until the engine has answered, which a busy SGLang may do late.
+    /// Empty if only the metrics tell the ranks. `None` until the engine has answered, which a busy SGLang may do late.
     pub fn reported_ranks(&self) -> Option<Range<u32>> {
         let process = self.process.lock();
-        let identity = process.identity.as_ref()?;
-        process.has_told_identity.then(|| identity.ranks.clone())
+        process.has_told_identity.then(|| process.present_ranks())
     }
 
     /// The rank behind the engine's address, if there is exactly one. It need not be 0.

@@ -1,14 +1,15 @@
 //! How an engine wants its data-parallel ranks named in `x-data-parallel-rank`.
 //!
 //! Most engines count from 0 behind their address. An engine that refuses such a number gets its
-//! global numbers. If it refuses those too, no rank is named for a while.
+//! global numbers. If it refuses those too, no rank is named for a while, or until its ranks change.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use common_engine::RankHeaderApiGroup;
 use tokio::time::Instant;
 
-use crate::Engine;
+use super::{Engine, ObservedEngineProcess};
 
 /// How long no rank is named to an engine that has refused every numbering.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
@@ -22,6 +23,27 @@ pub(super) struct RankNumbering {
     changed_at: Option<Instant>,
     /// A route that has had requests, and on which the engine ignores the header.
     route_without_rank: Option<RankHeaderApiGroup>,
+}
+
+impl RankNumbering {
+    /// Requests that are on their way may still name a rank that is gone.
+    pub(super) fn after_change() -> Self {
+        Self {
+            changed_at: Some(Instant::now()),
+            ..Self::default()
+        }
+    }
+}
+
+impl ObservedEngineProcess {
+    /// The ranks behind the engine's address. Empty if only its metrics tell them.
+    pub(super) fn present_ranks(&self) -> Range<u32> {
+        let of_identity = || Some(self.identity.as_ref()?.ranks.clone());
+        self.rank_count
+            .remaining()
+            .or_else(of_identity)
+            .unwrap_or_default()
+    }
 }
 
 impl Engine {
@@ -42,6 +64,16 @@ impl Engine {
     /// Whether the engine has served a request that named a rank.
     pub fn accepts_ranks(&self) -> bool {
         self.numbering.lock().is_proven
+    }
+
+    /// A request that named a rank has got 400, and was not repeated without it. If the engine has taken
+    /// ranks before, either the request is bad or the rank is gone.
+    pub fn rank_may_be_refused(&self, sent_at: Instant) {
+        if self.accepts_ranks() {
+            self.doubt_ranks();
+        } else {
+            self.rank_refused(sent_at);
+        }
     }
 
     /// A request names no rank, because the engine would ignore it on this route.
@@ -83,6 +115,7 @@ impl Engine {
             route_without_rank: numbering.route_without_rank,
         };
         drop(numbering);
+        self.doubt_ranks();
 
         let next = if is_global {
             "ranks are named by their global numbers"

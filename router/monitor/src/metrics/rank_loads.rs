@@ -88,6 +88,7 @@ impl EngineMetricsSample {
 
         Some(Self {
             load: total(loads.iter().map(|(_, load)| *load))?,
+            gpu_blocks: (self.gpu_blocks / self.rank_count()).saturating_mul(loads.len() as u32),
             ranks: loads,
             // The counters of another node's ranks are missing.
             counts_tokens: self.counts_tokens && self.has_all(ranks),

@@ -15,7 +15,7 @@ use crate::Engine;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often version and event sources are queried without a sign of a restart.
-const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const IDENTITY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What one check of an engine leaves for the next.
 #[derive(Default)]
@@ -46,6 +46,7 @@ impl Engine {
             drop(early_check);
 
             self.identify().await;
+            self.count_ranks().await;
             self.note_check();
             early_check = self.early_check.requested_or(self.next_check_due()).await;
         }

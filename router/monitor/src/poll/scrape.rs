@@ -139,6 +139,9 @@ impl<'e> Scraper<'e> {
     async fn fetch_sample(&self) -> Result<EngineMetricsSample, ScrapeError> {
         let began = Instant::now();
         let from_metrics = self.fetch_metrics().await;
+        if let Ok(sample) = &from_metrics {
+            self.engine.note_scraped_ranks(sample);
+        }
 
         match self.engine.reported_ranks() {
             None => from_metrics.map(|mut sample| {

@@ -31,6 +31,7 @@ mod reload;
 mod replicated;
 mod requesters;
 mod rollout;
+mod served_name;
 #[cfg(target_os = "linux")]
 mod shortages;
 mod tiers;

@@ -98,6 +98,32 @@ fn scored_endpoints(answer: &ScoreResponse) -> Vec<(String, u32)> {
 }
 
 #[tokio::test]
+async fn path_that_two_sglang_models_list_is_an_alias_of_both_and_joins_neither_to_the_other() {
+    let world = pool(&[""; 0], Vec::new()).await;
+    let mut descriptions = Vec::new();
+    for (engine, name) in ["chat", "code"].into_iter().enumerate() {
+        let list = json!([{"id": name, "root": name}]);
+        let address = address(engine).parse().unwrap();
+        let mut description = (*described(address, EngineKind::Sglang, None, &list)[0]).clone();
+        let list = Arc::unwrap_or_clone(description.models.unwrap());
+        description.models = Some(Arc::new(list.with_alias("/new")));
+
+        descriptions.push(Arc::new(description));
+        hold(&world, engine, name, None, &tokens(1, 40)).await;
+    }
+    let engines = world.scorer.engines();
+    engines.describe_remote(descriptions, Vec::new());
+
+    for (name, engines) in [("chat", 0..1), ("code", 1..2), ("/new", 0..2)] {
+        let mut found = scored_endpoints(&world.score(query(name)).await.unwrap());
+        found.sort();
+
+        let expected = Vec::from_iter(engines.map(|engine| (address(engine), 40)));
+        assert_eq!(found, expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn model_name_matches_exactly_the_engines_that_list_it() {
     const ENGINES: usize = 5;
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
