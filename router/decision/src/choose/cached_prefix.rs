@@ -7,6 +7,9 @@
 //! Tokens outweigh text. Where the index is complete, the memory's match by text counts only as far as
 //! the keys of the remembered prompts do not contradict it. Elsewhere the longest match counts, but that
 //! of a `suspect` index gives way to a sure one of nearly its length.
+//!
+//! With a hybrid model, keys do not overrule the text. They are only those of this picker's prompts, and no
+//! speculative route stands in for the prompts of other pickers. Each picker would compute a burst anew.
 
 use std::iter;
 use std::num::NonZeroU32;
@@ -117,7 +120,9 @@ impl<'a> CachedPrefixEstimator<'a> {
             if evicted_middle.is_some_and(|share| known.recalled.share < share) {
                 known.indexed = known.announced();
                 known.speculative_tokens = 0;
-            } else if known.recalled.share > known.without_refused_speculation().share {
+            } else if !self.prompt.trace.hybrid
+                && known.recalled.share > known.without_refused_speculation().share
+            {
                 known.sent_by_keys = self.sent_by_keys(&targets[position]);
             }
         }

@@ -10,7 +10,9 @@ use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::EngineMetricsSample;
 use tokio::time::sleep;
 
+use crate::eventually;
 use crate::in_process::OwnScorer;
+use crate::live_view::{hear_each_other, in_flight};
 use crate::pool::{Picker, hybrid_score, new_chat, patient, pool, post, score_response};
 
 const A: &str = "10.0.0.1:8000";
@@ -76,6 +78,35 @@ async fn computed_prompt_promises_no_hit_once_events_show_that_it_left_no_state(
     let second = picker.route(question("second")).await.ok().unwrap();
 
     assert_eq!(choice(&second), (A.to_owned(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_at_two_pickers_goes_to_the_engine_that_computes_its_prompt() {
+    let (scorer, first) = picker(view(&[A, B]));
+    let scorers = Scorers::in_process(Arc::clone(&scorer) as _, &patient());
+    let pickers = [first, Picker::asking(view(&[A, B]), scorers, patient())];
+    hear_each_other(&pickers).await;
+    let mut nothing_cached = score_response([A, B].map(|at| hybrid_score(at, 0, 0, 0)).into());
+    nothing_cached.trace.get_or_insert_default().hybrid = true;
+    scorer.answers(nothing_cached);
+    let body = format!(
+        r#"{{"model":"m","prompt":"{}"}}"#,
+        "a document ".repeat(400)
+    );
+
+    let computing = pickers[0]
+        .route(post("/v1/completions", &body))
+        .await
+        .ok()
+        .unwrap();
+    eventually("the first request", || in_flight(&pickers[1]) == 1).await;
+    let following = pickers[1]
+        .route(post("/v1/completions", &body))
+        .await
+        .ok()
+        .unwrap();
+
+    assert_eq!(following.endpoints[0], computing.endpoints[0]);
 }
 
 #[tokio::test(start_paused = true)]
