@@ -6,7 +6,17 @@ from layouts import MODELS
 from recordings import Json
 
 TRAFFIC = ["documents", "chats", "retrieval", "reasoning", "agents", "bursts", "rising"]
-CONDITIONS = ["overflow", "warm", "ranks", "cpu-tier", "second-scheduler", "restarts", "joining", "two-copies"]
+CONDITIONS = [
+    "overflow",
+    "warm",
+    "ranks",
+    "cpu-tier",
+    "second-scheduler",
+    "two-gateways",
+    "restarts",
+    "joining",
+    "two-copies",
+]
 # The ways of calling KVAtlas beside its gateway. `--scheduler` adds the caller `scheduler`.
 CALLERS = ["example", "pick", "envoy"]
 # With `joining`, the traffic begins at so many ranks.
@@ -23,6 +33,7 @@ DEFAULT_CELLS = {
     "deepseek-v4+agents+ranks": [],
     "gpt-oss+documents+cpu-tier": [],
     "qwen3.5+bursts+two-copies": CALLERS,
+    "qwen3.5+bursts+two-gateways": [],
     "qwen3+rising": ["example"],
     "qwen3+rising+joining": ["example"],
     "qwen3+chats+warm+second-scheduler": [],
@@ -53,7 +64,7 @@ class Cell:
         if "joining" in conditions:
             if traffic in ("documents", "bursts"):
                 raise ValueError(f"'joining' in the cell {name} needs traffic with a shared system prompt")
-            if conflicts := sorted({"warm", "second-scheduler", "restarts"}.intersection(conditions)):
+            if conflicts := sorted({"warm", "second-scheduler", "two-gateways", "restarts"}.intersection(conditions)):
                 raise ValueError(f"'joining' in the cell {name} cannot be combined with '{conflicts[0]}'")
         return Cell(layout, traffic, tuple(one for one in CONDITIONS if one in conditions), arguments)
 
@@ -66,9 +77,13 @@ class Cell:
         """The prefix of `rising` is too hot for one engine, and an engine that joins would get no prefix."""
         return self.traffic != "rising" and not self.has("joining")
 
+    @property
+    def is_replicated(self) -> bool:
+        return self.has("two-gateways") or self.has("restarts")
+
     def can_run(self, caller: str) -> bool:
         """Callers have a single process of KVAtlas, and an outside scheduler gets its engines only at its start."""
-        return not self.has("restarts") and not (caller == "scheduler" and self.has("joining"))
+        return not self.is_replicated and not (caller == "scheduler" and self.has("joining"))
 
     def has(self, condition: str) -> bool:
         assert condition in CONDITIONS, condition

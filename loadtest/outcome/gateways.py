@@ -50,7 +50,7 @@ class Gateways:
         self._scorers: list[Server] = []
         # `kvatlas standalone` counts as a gateway, since it has the pool and the decisions.
         self._gateways: list[Server] = []
-        if run.cell.has("restarts"):
+        if run.cell.is_replicated:
             self._plan_replicated()
         else:
             self._plan_single()
