@@ -41,6 +41,8 @@ pub struct EngineIdentity {
     pub bootstrap_port: Option<u16>,
     /// `None`: the engine does not say.
     pub has_hybrid_cache: Option<bool>,
+    /// Only SGLang says so.
+    pub has_lora_enabled: bool,
 }
 
 #[derive(Debug)]
@@ -187,6 +189,7 @@ impl Queries<'_> {
             .map(str::to_owned);
         identity.bootstrap_port = bootstrap_port(server_info);
         identity.has_hybrid_cache = has_hybrid_cache(server_info);
+        identity.has_lora_enabled = server_info["enable_lora"] == true;
 
         identity.ranks = sglang_ranks(server_info);
         let tells_events = server_info.get("kv_events").is_some();

@@ -162,6 +162,8 @@ impl Committer {
         Routed {
             endpoints,
             model: request.model().to_owned(),
+            client_model: request.parsed.replaced_model().map(str::to_owned),
+            engine_model: changes.engine_model,
             fallback_model: request.parsed.model.fallback.take(),
             requirements: request.requirements,
             body: changes.body,
@@ -169,7 +171,6 @@ impl Committer {
             is_single_use: request.has_kv_transfer,
             set_headers: changes.set_headers,
             remove_headers: changes.remove_headers,
-            model_name: request.parsed.model_name_restorer(),
             cluster_hop: Some(hop),
             observer,
         }
@@ -295,6 +296,7 @@ fn cluster_hop(
             .decode
             .iter()
             .filter(|engine| engine.peer().is_none() && !engine.is_half_open())
+            .filter(|engine| request.requirements.model_at(engine).is_none())
             .min_by_key(|engine| stable_hash(&(request_id, engine.id.address)))
             .cloned();
     }

@@ -1,5 +1,6 @@
 //! What the steps know of a request: its path, its body's fields, its model, and hashes of its prompt.
 
+mod adapter_naming;
 mod checkpoints;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
@@ -15,15 +16,15 @@ use std::sync::Once;
 use bytes::Bytes;
 use router_discovery::PoolView;
 use router_openai::{
-    ApiPath, BodyDecoder, BodyFields, BodyMemberName, BodyText, MULTIMODAL_ITEM_BYTES,
-    ModelNameRestorer, Refused, RefusedKind, TransferBodyBuilder, is_encoded, is_steering,
-    parse_body, plain_path, text_bytes,
+    ApiPath, BodyDecoder, BodyFields, BodyMemberName, BodyText, MULTIMODAL_ITEM_BYTES, Refused,
+    RefusedKind, TransferBodyBuilder, is_encoded, is_steering, parse_body, plain_path, text_bytes,
 };
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 
+pub use adapter_naming::adapter_ignored;
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};
@@ -356,20 +357,25 @@ impl<'a> ParsedRequest<'a> {
         Some(body)
     }
 
-    /// `None` where the engine answers under the name that the client knows.
-    pub(crate) fn model_name_restorer(&self) -> Option<ModelNameRestorer> {
+    /// The client's name for the model, if a rule of the pool has replaced it.
+    pub(crate) fn replaced_model(&self) -> Option<&str> {
         let named = self.named_model();
-        let is_renamed = self.model.renamed && !named.is_empty();
-        is_renamed.then(|| ModelNameRestorer::new(self.target_model(), named))
+        (self.model.renamed && !named.is_empty()).then_some(named)
     }
 
-    /// The body with the target model and the field `priority`; `None` if that changes nothing.
-    pub(crate) fn rewritten(&self, priority: Option<i64>) -> Option<RewrittenBody> {
+    /// The body with the engine's name for the target model, and with the field `priority`. `None` if that
+    /// changes nothing.
+    pub(crate) fn rewritten(
+        &self,
+        engine_model: Option<&str>,
+        priority: Option<i64>,
+    ) -> Option<RewrittenBody> {
         let body = self.body.as_ref()?;
 
         let mut members = Vec::new();
-        if self.model.renamed {
-            members.push(("model", self.model.target.as_str().into()));
+        let target = self.model.renamed.then_some(self.model.target.as_str());
+        if let Some(model) = engine_model.or(target) {
+            members.push(("model", model.into()));
         }
         if let Some(priority) = priority {
             members.push(("priority", priority.into()));

@@ -399,6 +399,9 @@ impl Gateway {
         let mut subset = self
             .subset(&mut request, allowed, location.engine())
             .await?;
+        if *route != Route::Administration {
+            subset = self.with_unread_adapter(&request, subset).await?;
+        }
         // With `gateway.administration`, clients rely on naming their model at a shared engine.
         let is_opened_by_key = *route == Route::Administration && !self.settings.administration;
         if is_opened_by_key && let Some(allowed) = allowed {

@@ -4,6 +4,7 @@
 //! happened.
 
 mod aborted;
+mod adapter_name;
 mod candidates;
 pub(crate) mod connection;
 pub(crate) mod peers;
@@ -23,6 +24,7 @@ use router_decision::{
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
 use router_openai::{Refused, RefusedKind, ResponseFault};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -63,6 +65,8 @@ struct RetryingRequestSender<'a> {
     subset: &'a [EngineId],
     routed: Routed,
     changes: RequestEdits,
+    /// For a body that a retry has decompressed.
+    renamed_body_memory: Option<OwnedSemaphorePermit>,
     retry_policy: RetryPolicy<Arc<Engine>>,
     suspects: Suspects,
     /// The answer that the client gets unless a better one comes.
@@ -75,7 +79,7 @@ struct RetryingRequestSender<'a> {
     has_planned_transfer: bool,
     /// Set once it is known that SGLang's pairs cannot serve the request.
     unsupported: Option<Refused>,
-    /// Set once the request has killed too many engines.
+    /// Set once the request may not be sent again, as after it has killed too many engines.
     fatal: Option<Refused>,
     /// When engines that have had the request take its client's id again.
     id_free_at: Vec<(Arc<Engine>, Instant)>,
@@ -217,6 +221,7 @@ impl<'a> RetryingRequestSender<'a> {
                 .and_then(KvTransferPlan::prefill_choices),
             routed,
             changes,
+            renamed_body_memory: None,
             suspects: Suspects::default(),
             kept: None,
             refusers: Vec::new(),
@@ -311,6 +316,12 @@ impl<'a> RetryingRequestSender<'a> {
         transfers: &mut Option<Box<KvTransferPlan>>,
     ) -> RetryAction {
         let path = &current.path;
+        let named = self.name_adapter_for(&path.engine, transfers.as_deref_mut());
+        if let Err(refused) = named.await {
+            self.fatal = Some(refused);
+            return RetryAction::End;
+        }
+
         let allowed = match self.allow_attempt(path).await {
             Ok(allowed) => allowed,
             Err(refused) => {

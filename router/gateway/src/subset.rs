@@ -6,16 +6,16 @@ mod named_model;
 pub(crate) mod search;
 pub(crate) mod stored;
 
-use router_decision::{Subset, SubsetEntry, model_away, unknown_model};
-use router_monitor::{Engine, EngineId, PoolSnapshot};
+use router_decision::{Subset, SubsetEntry, adapter_ignored, model_away, unknown_model};
+use router_monitor::{AdapterAtEngine, Engine, EngineId, PoolSnapshot};
 use router_openai::{Refused, RefusedKind, SteeringFields, names_model, truncated};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;
-use named_model::models_beside_json;
 pub(crate) use named_model::unread_model;
+use named_model::{has_lora_path, models_beside_json};
 
 impl Gateway {
     /// The engines that may serve the request. The list is empty if all may. `object_engine` has the
@@ -38,6 +38,40 @@ impl Gateway {
             return Ok(Vec::new());
         }
         self.engines_for_unread_model(request).await
+    }
+
+    /// Narrows `subset` for a route whose body the decision does not read. The name of an adapter stays as it
+    /// is there, so SGLang would answer with its base model.
+    pub(crate) async fn with_unread_adapter(
+        &self,
+        request: &EngineRequest,
+        subset: Vec<EngineId>,
+    ) -> Result<Vec<EngineId>, Refused> {
+        if names_model(request.path.path()) || !self.engines.has_seen_adapters() {
+            return Ok(subset);
+        }
+        let Some(model) = unread_model(request).await else {
+            return Ok(subset);
+        };
+
+        let ignores_adapter = |engine: &Engine| match engine.adapter_for(&model) {
+            Some(AdapterAtEngine::Qualified(name)) => name != model,
+            Some(AdapterAtEngine::Unloaded | AdapterAtEngine::Unknown) => true,
+            Some(AdapterAtEngine::Plain(_)) | None => false,
+        };
+        let snapshot = self.engines.current();
+        let (ignoring, others): (Vec<_>, Vec<_>) = snapshot
+            .destinations()
+            .filter(|engine| allows(&subset, engine))
+            .partition(|engine| ignores_adapter(engine));
+
+        if ignoring.is_empty() || has_lora_path(request).await {
+            return Ok(subset);
+        }
+        if others.is_empty() {
+            return Err(adapter_ignored(&model));
+        }
+        Ok(others.iter().map(|engine| engine.id).collect())
     }
 
     /// `subset` limits only the engines that answer. The decision knows which prefill engines have

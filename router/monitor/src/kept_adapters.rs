@@ -71,9 +71,11 @@ impl Engines {
         if record.version > unix_time_ms() + CLOCK_SKEW_MS_MAX {
             return;
         }
-        self.shared
-            .kept_adapters
-            .send_if_modified(|table| table.merge(record, false));
+
+        let table = &self.shared.kept_adapters;
+        if table.send_if_modified(|table| table.merge(record, false)) {
+            self.shared.next_generation();
+        }
     }
 
     pub(crate) async fn keep_confirming_adapters(&self) {
@@ -99,6 +101,19 @@ impl Engines {
 }
 
 impl KeptAdapters {
+    /// Whether the last command for any base model has loaded the adapter. `None` if none has named it.
+    pub(crate) fn is_loaded(&self, name: &str) -> Option<bool> {
+        if self.entries.is_empty() {
+            return None;
+        }
+
+        let from_name = self.entries.range((name.to_owned(), String::new())..);
+        from_name
+            .take_while(|((kept_name, _), _)| kept_name == name)
+            .map(|(_, kept)| kept.record.path.is_some())
+            .max()
+    }
+
     /// Records a command at this picker.
     fn write(&mut self, mut record: AdapterCommandRecord) {
         let replaced = self.entries.get(&record.key());

@@ -16,10 +16,12 @@
 //! | `attempt` | one request at one engine, as evidence for its health |
 //! | `health` | whether an engine works, from the answers to queries and requests |
 //! | `paths` | whether a pair of engines, or one model of a peer, works |
+//! | `adapter_names` | the name under which an engine applies a LoRA adapter |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `kept_adapters` | the LoRA adapters that engines get when they join or restart |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
+mod adapter_names;
 mod attempt;
 mod clusters;
 mod engine;
@@ -36,6 +38,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use adapter_names::AdapterAtEngine;
 pub use attempt::Attempt;
 pub use clusters::{
     AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain, LoopError,

@@ -108,7 +108,7 @@ impl Engines {
 
 impl Engine {
     /// Whether this kind of engine refuses a name that it does not list, unless it loads it on demand.
-    pub fn may_resolve_adapters(&self) -> bool {
+    pub(crate) fn may_resolve_adapters(&self) -> bool {
         self.peer().is_none() && self.kind() == Some(EngineKind::Vllm)
     }
 

@@ -174,7 +174,7 @@ impl PickDecision<'_> {
                 .collect(),
             reason: reason.to_owned(),
             mode: explanation.mode.to_owned(),
-            model: routed.model,
+            model: routed.engine_model.unwrap_or(routed.model),
             prompt_tokens: explanation.prompt_tokens,
             headers: headers
                 .map(|(name, value)| (name.to_owned(), value))

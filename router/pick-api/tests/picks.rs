@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_engine::ModelList;
 use futures::FutureExt;
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
@@ -130,6 +131,33 @@ fn tokens(ids: impl IntoIterator<Item = u32>) -> v1::PickRequest {
         model: "m".to_owned(),
         input: Some(Input::Tokens(v1::PickTokens { ids })),
         ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn pick_names_an_adapter_as_its_engine_takes_it() {
+    let world = World::new(&ENGINES[..2], |_| {}).await;
+    for (engine, owner) in world
+        .engines
+        .current()
+        .engines
+        .iter()
+        .zip(["vllm", "sglang"])
+    {
+        let list = format!(
+            r#"{{"data": [{{"id": "q", "owned_by": "{owner}"}}, {{"id": "sql", "parent": "q"}}]}}"#
+        );
+        engine.listed(ModelList::read(list.as_bytes()).unwrap());
+    }
+
+    for (engine, expected) in [(ENGINES[0], "sql"), (ENGINES[1], "q:sql")] {
+        for model in ["sql", "q:sql"] {
+            let request = v1::PickRequest {
+                model: model.to_owned(),
+                ..among(&[engine])
+            };
+            assert_eq!(world.pick(request).await.model, expected);
+        }
     }
 }
 
@@ -417,7 +445,7 @@ async fn invalid_batch_pick_names_the_field_and_adds_no_load() {
 #[tokio::test(start_paused = true)]
 async fn model_comes_from_the_field_then_the_body_then_the_engine() {
     let world = World::new(&ENGINES[..1], |_| {}).await;
-    let listed = common_engine::ModelList::read(br#"{"data": [{"id": "listed"}]}"#);
+    let listed = ModelList::read(br#"{"data": [{"id": "listed"}]}"#);
     world.engines.current().engines[0].listed(listed.unwrap());
     let chat = || Input::Chat(r#"{"model": "body", "messages": []}"#.into());
 
@@ -439,7 +467,7 @@ async fn model_comes_from_the_field_then_the_body_then_the_engine() {
 
 fn list(engine: &router_monitor::Engine, model: &str, owner: &str) {
     let list = format!(r#"{{"data": [{{"id": "{model}", "owned_by": "{owner}"}}]}}"#);
-    engine.listed(common_engine::ModelList::read(list.as_bytes()).unwrap());
+    engine.listed(ModelList::read(list.as_bytes()).unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use router_cost::{
     Candidate, Selection, SelectionError, SelectionRequest, SentRequest, SharedPrefix, WaitLimit,
     share_of_others,
 };
-use router_monitor::{Attempt, Engine};
+use router_monitor::{Attempt, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
 
 use super::assignment::{Assignment, ComparedEndpoint};
@@ -35,6 +35,8 @@ pub(super) struct Comparison<'a> {
     cached: CachedPrefixEstimator<'a>,
     sources: P2pSources<'a>,
     drained: &'a [Arc<Engine>],
+    /// The engines that must be sent another name for the request's adapter.
+    renaming: Vec<EngineId>,
 }
 
 /// The candidates of one comparison. A target and its candidate have the same position.
@@ -76,12 +78,21 @@ impl<'a> Comparison<'a> {
             ..SentRequest::default()
         };
 
+        let renaming = matched
+            .eligible
+            .decode
+            .iter()
+            .filter(|engine| request.requirements.model_at(engine).is_some())
+            .map(|engine| engine.id)
+            .collect();
+
         Self {
             chooser,
             request,
             prompt,
             sent,
             drained: &matched.eligible.drained,
+            renaming,
             cached: CachedPrefixEstimator::new(prompt, &request.hashes, &chooser.memory.prefixes),
             sources: P2pSources::find(&chooser.fetch, request, matched),
         }
@@ -362,12 +373,18 @@ impl<'a> Comparison<'a> {
 
         // The ranks of one engine are no fallbacks for each other.
         let ranks_per_engine = table.targets.len().div_ceil(engines.max(1));
+        let choices = if self.renaming.is_empty() {
+            self.chooser.choices.saturating_mul(ranks_per_engine)
+        } else {
+            // The next engines that take the same name may be far down the ranking.
+            table.targets.len()
+        };
 
         SelectionRequest {
             prompt_tokens: self.prompt.prompt_tokens,
             priority,
             seed,
-            choices: self.chooser.choices.saturating_mul(ranks_per_engine),
+            choices,
             others: share_of_others(&table.candidates),
         }
     }
@@ -403,8 +420,14 @@ impl<'a> Comparison<'a> {
             _ => table.candidates[position].reusable_tokens,
         };
 
+        // Envoy and the callers of `Pick` send one body to all fallbacks.
+        let is_renamed =
+            |position: usize| self.renaming.contains(&table.targets[position].engine.id);
+        let takes_same_name =
+            |position: &usize| is_renamed(*position) == is_renamed(selection.ranked[0]);
+
         let mut predicted: Vec<(Arc<Engine>, Option<u32>)> = Vec::new();
-        for &position in &selection.ranked {
+        for position in selection.ranked.iter().copied().filter(takes_same_name) {
             if predicted.len() >= self.chooser.choices.max(1) {
                 break;
             }

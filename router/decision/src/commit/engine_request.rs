@@ -20,6 +20,7 @@ pub(super) struct EngineRequestRules {
 
 /// The fields are those of [`Routed`](crate::Routed).
 pub(super) struct EngineRequestEdits {
+    pub(super) engine_model: Option<String>,
     pub(super) body: Option<Bytes>,
     pub(super) set_headers: Vec<(&'static str, String)>,
     pub(super) remove_headers: Vec<&'static str>,
@@ -40,9 +41,9 @@ impl EngineRequestRules {
         choice: &Choice,
     ) -> EngineRequestEdits {
         let engine = choice.decode.engine();
-        let body = request
-            .parsed
-            .rewritten(self.priority_field(request, engine));
+        let engine_model = request.requirements.model_at(engine);
+        let priority = self.priority_field(request, engine);
+        let body = request.parsed.rewritten(engine_model.as_deref(), priority);
 
         let mut remove_headers = Vec::new();
         if body.as_ref().is_some_and(|body| body.was_decoded) {
@@ -57,6 +58,7 @@ impl EngineRequestRules {
         }
 
         EngineRequestEdits {
+            engine_model,
             body: body.map(|body| body.bytes),
             set_headers: self.set_headers(request, choice),
             remove_headers,

@@ -27,8 +27,13 @@ pub const SOURCE_HEADER: &str = "x-kv-cache-source-host-port";
 pub struct Routed {
     /// The first choice, then the fallbacks. Never empty.
     pub endpoints: Vec<Arc<Engine>>,
-    /// The model that the engine is asked for; empty where none was read.
+    /// The model that is to answer, after the pool's rewrites; empty where none was read.
     pub model: String,
+    /// The client's name for `model`, if a rewrite has replaced it.
+    pub client_model: Option<String>,
+    /// The name in `body`, if `endpoints` need another than `model`. For any further engine, ask
+    /// [`Requirements::model_at`].
+    pub engine_model: Option<String>,
     /// Another target of the traffic split. If no engine of `model` answers, a front end may ask for a second
     /// decision with this name in [`REWRITE_HEADER`](crate::REWRITE_HEADER).
     pub fallback_model: Option<String>,
@@ -45,8 +50,6 @@ pub struct Routed {
     pub set_headers: Vec<(&'static str, String)>,
     /// Headers that the engine is not sent, if the client sent them.
     pub remove_headers: Vec<&'static str>,
-    /// Set if the model was renamed: restores the client's name in the response.
-    pub model_name: Option<ModelNameRestorer>,
     /// Also set without peers, because one may appear before a retry. `None`: no peer gets the request.
     pub cluster_hop: Option<ClusterHop>,
     pub observer: Box<dyn ResponseObserver>,
@@ -60,6 +63,14 @@ impl Routed {
             Some(transfers) => transfers.body.len(),
             None => self.body.as_ref().map_or(0, Bytes::len),
         }
+    }
+
+    /// `None` if the engine answers under the name that the client knows.
+    #[must_use]
+    pub fn model_name_restorer(&self) -> Option<ModelNameRestorer> {
+        let served = self.engine_model.as_ref().unwrap_or(&self.model);
+        let requested = self.client_model.as_ref().unwrap_or(&self.model);
+        (served != requested).then(|| ModelNameRestorer::new(served, requested))
     }
 
     /// For a proxy that sends the same headers to every fallback. A peer is then no fallback, because
@@ -143,6 +154,11 @@ impl KvTransferPlan {
             prefill.move_to(engine);
         }
         Some(prefill)
+    }
+
+    /// `body` must be UTF-8 without a content encoding.
+    pub fn replace_body(&mut self, body: Bytes) {
+        self.body = body;
     }
 
     /// `None` if the body is no JSON object.

@@ -43,6 +43,9 @@ pub(super) fn decode_engines<'a>(
     requirements: &Requirements,
 ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
     let mut eligible = permitted(&snapshot.engines, requirements);
+    if eligible.len() < snapshot.engines.len() {
+        check_adapter_has_engine(&eligible, snapshot, requirements)?;
+    }
     if eligible.is_empty() {
         return Err(no_endpoint(&snapshot.view));
     }
@@ -141,6 +144,26 @@ fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, snapshot: &PoolSnapshot) 
     if !snapshot.prefill.is_empty() {
         keep_best(engines, |engine| !engine.has_known_weights());
     }
+}
+
+/// Refuses a request for an adapter whose engines cannot apply it. An engine of another model must not get the
+/// request instead, because some kinds answer under any name.
+fn check_adapter_has_engine(
+    permitted: &[&Arc<Engine>],
+    snapshot: &PoolSnapshot,
+    requirements: &Requirements,
+) -> Result<(), Refused> {
+    let model = &requirements.model;
+    if permitted.iter().any(|engine| !lacks(engine, model)) {
+        return Ok(());
+    }
+
+    let obstacle = snapshot
+        .engines
+        .iter()
+        .filter(|engine| permitted.is_empty() || engine.lists(model) == Some(true))
+        .find_map(|engine| requirements.adapter_obstacle_at(engine));
+    obstacle.map_or(Ok(()), |obstacle| Err(obstacle.refusal(model)))
 }
 
 /// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.
@@ -261,19 +284,18 @@ pub(super) fn sleep_counts(
     }
 }
 
-/// Whether the model can only be an adapter that is new, or that the `eligible` engines load on demand.
+/// Whether the model may be an adapter that is new, or that the `eligible` engines load on demand.
 pub(super) fn may_be_new_adapter(
     snapshot: &PoolSnapshot,
     model: &str,
     eligible: &[Arc<Engine>],
 ) -> bool {
-    let would_resolve =
-        |engine: &Arc<Engine>| lacks(engine, model) && engine.may_resolve_adapters();
+    let may_have_it = |engine: &Arc<Engine>| lacks(engine, model) && engine.may_have_new_adapters();
     let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
 
     !model.is_empty()
         && !snapshot.destinations().any(lists_model)
-        && eligible.iter().any(would_resolve)
+        && eligible.iter().any(may_have_it)
 }
 
 /// Keeps the engines with the least key, and returns that key. Each key is read once, because the

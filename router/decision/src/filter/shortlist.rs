@@ -130,6 +130,14 @@ impl<'a> Shortlist<'a> {
         engines
     }
 
+    /// The adapter's own name, if some listed engine must be sent another name than the request has.
+    pub(crate) fn renamed_adapter(&self) -> Option<String> {
+        let model = &self.requirements.model;
+        let mut engines = self.destinations.iter();
+        let renamed_at = engines.find(|engine| self.requirements.model_at(engine).is_some())?;
+        Some(renamed_at.models()?.find(model)?.id.clone())
+    }
+
     /// Whether an address in a scorer's answer means an eligible engine.
     pub(crate) fn is_eligible(&self, address: SubsetEntry) -> bool {
         let groups = self.set.groups();

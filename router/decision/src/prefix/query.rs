@@ -218,6 +218,12 @@ impl<'a, 's> Query<'a, 's> {
             ..Default::default()
         };
 
+        // A scorer reads a body as each engine would, and so must be told what the engines will be sent.
+        if let Some(adapter) = self.shortlist.renamed_adapter() {
+            request.model.clone_from(&adapter);
+            request.lora = Some(adapter);
+        }
+
         if self.uses_routes {
             let keys = self
                 .request

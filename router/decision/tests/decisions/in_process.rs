@@ -42,6 +42,11 @@ impl OwnScorer {
         *self.does.lock().unwrap() = Does::Answer(Box::new(answer));
     }
 
+    pub(crate) fn last_query(&self) -> v1::ScoreRequest {
+        let asked = self.asked.lock().unwrap();
+        asked.last().expect("a query").0.clone()
+    }
+
     fn new(does: Does) -> Arc<Self> {
         Arc::new(Self {
             does: Mutex::new(does),

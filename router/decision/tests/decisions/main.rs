@@ -1,6 +1,7 @@
 //! Decisions and the client of scorers, against scorers that answer over real
 //! sockets as they are told to.
 
+mod adapter_names;
 mod agents;
 mod by_cache;
 mod canary;

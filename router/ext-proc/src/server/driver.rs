@@ -222,6 +222,7 @@ impl StreamDriver {
         }
 
         routed.fix_headers();
+        let model_name = routed.model_name_restorer();
         self.context.stats.routed.inc();
 
         let endpoints = routed
@@ -238,7 +239,7 @@ impl StreamDriver {
             body: routed.body,
             set_headers: routed.set_headers,
             remove_headers: routed.remove_headers,
-            model_name: routed.model_name,
+            model_name,
         }))
     }
 

@@ -128,7 +128,8 @@ pub(crate) fn routed_to(endpoint: &str, call_log: &Arc<CallLog>) -> Routed {
         requirements: Default::default(),
         set_headers: Vec::new(),
         remove_headers: Vec::new(),
-        model_name: None,
+        client_model: None,
+        engine_model: None,
         cluster_hop: None,
         observer: call_log.observer(),
     }

@@ -71,11 +71,8 @@ impl ProxiedBody {
         permit: OwnedSemaphorePermit,
         settings: &GatewaySettings,
     ) -> Response<ResponseBody> {
-        let Routed {
-            mut observer,
-            model_name,
-            ..
-        } = routed;
+        let model_name = routed.model_name_restorer();
+        let mut observer = routed.observer;
         let (mut head, incoming) = answer.response.into_parts();
         remove_hop_by_hop_headers(&mut head.headers);
         head.version = http::Version::HTTP_11;

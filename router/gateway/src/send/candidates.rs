@@ -97,6 +97,7 @@ impl RetryingRequestSender<'_> {
         let is_unsupported = self.unsupported.is_some() && needs_prefill(engine);
 
         engine.takes_requests()
+            && self.routed.requirements.permits(engine)
             && !engine.is_lost_peer()
             && !is_unsupported
             && (engine.peer().is_none() || may_cross)
@@ -314,9 +315,7 @@ impl RetryingRequestSender<'_> {
     }
 
     fn may_use(&self, engine: &Engine) -> bool {
-        allows(self.subset, engine)
-            && self.request.clusters.allows(engine)
-            && self.routed.requirements.permits(engine)
+        allows(self.subset, engine) && self.request.clusters.allows(engine)
     }
 
     /// `None` if the request names no model, or the engine has not listed its models.

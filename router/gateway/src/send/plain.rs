@@ -274,7 +274,7 @@ impl RetryingRequestSender<'_> {
 
     /// A peer sees only the rewritten name, which a key allows if it allows the rewrite's name.
     fn with_target(&self, key_models: &str) -> String {
-        match self.routed.model_name {
+        match self.routed.client_model {
             Some(_) => format!("{key_models},{}", self.routed.model),
             None => key_models.to_owned(),
         }

@@ -1,5 +1,6 @@
 //! The proxy between a client and small engines, over sockets.
 
+mod adapter_names;
 mod adapters;
 mod administration;
 mod canary;

@@ -53,7 +53,8 @@ impl Decide for InOrder {
             requirements: Default::default(),
             set_headers: Vec::new(),
             remove_headers: Vec::new(),
-            model_name: None,
+            client_model: None,
+            engine_model: None,
             cluster_hop: None,
             observer: Box::new(Observer(Arc::clone(&self.ends))),
         })
@@ -85,7 +86,11 @@ pub(crate) fn view_of(engines: &[SocketAddr], peers: Vec<PeerSettings>) -> PoolV
     }
 }
 
-fn pool_of(engines: &[SocketAddr], region: Option<&str>, peers: Vec<PeerSettings>) -> Arc<Engines> {
+pub(crate) fn pool_of(
+    engines: &[SocketAddr],
+    region: Option<&str>,
+    peers: Vec<PeerSettings>,
+) -> Arc<Engines> {
     let pool = Discovery::fixed(view_of(engines, peers));
     let settings = MonitorSettings {
         region: region.map(str::to_owned),

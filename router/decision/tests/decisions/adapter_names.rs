@@ -1,0 +1,116 @@
+//! The name of a LoRA adapter, for the front ends that send one body to all fallbacks.
+
+use std::sync::Arc;
+
+use router_decision::{PickerSettings, Routed, Scorers};
+use router_discovery::Strategy;
+use router_openai::RefusedKind;
+use serde_json::Value;
+
+use crate::in_process::OwnScorer;
+use crate::pool::{Picker, patient, pool, post};
+
+const VLLM: [&str; 3] = ["10.0.0.1:8000", "10.0.0.2:8000", "10.0.0.3:8000"];
+const SGLANG: [&str; 3] = ["10.0.1.1:8000", "10.0.1.2:8000", "10.0.1.3:8000"];
+const CHAT: &str = "/v1/chat/completions";
+const SQL: &str = r#"{"model":"sql","messages":[]}"#;
+
+fn list_adapter(picker: &Picker, addresses: &[&str], owner: &str) {
+    let models = format!(r#"{{"id": "q", "owned_by": "{owner}"}}, {{"id": "sql", "parent": "q"}}"#);
+    for address in addresses {
+        picker.lists(address, &models);
+    }
+}
+
+fn mixed_pool() -> Picker {
+    let mut settings = PickerSettings {
+        choices: 3,
+        ..PickerSettings::default()
+    };
+    // Otherwise an adapter would stay at the engine of its first request.
+    settings.policy.adapter_load_ms = 0;
+    let view = pool(Strategy::LoadOnly, &[VLLM, SGLANG].concat());
+    let picker = Picker::with(view, &[], settings);
+
+    list_adapter(&picker, &VLLM, "vllm");
+    list_adapter(&picker, &SGLANG, "sglang");
+    picker
+}
+
+/// Enough chats for every engine to be chosen.
+async fn route_chats(picker: &Picker, path: &str) -> Vec<Routed> {
+    let mut open = Vec::new();
+    for number in 0..40 {
+        let chat =
+            format!(r#"{{"model":"sql","messages":[{{"role":"user","content":"{number}"}}]}}"#);
+        open.push(picker.route(post(path, &chat)).await.unwrap());
+    }
+    open
+}
+
+#[tokio::test]
+async fn adapter_request_gets_all_its_fallbacks_of_the_first_engines_kind() {
+    let picker = mixed_pool();
+
+    let open = route_chats(&picker, CHAT).await;
+
+    let mut sent_models = Vec::new();
+    for routed in &open {
+        let body = routed.body.as_deref().unwrap_or(SQL.as_bytes());
+        let sent = serde_json::from_slice::<Value>(body).unwrap()["model"].clone();
+        let mut endpoints = Vec::from_iter(routed.endpoints.iter().map(ToString::to_string));
+        endpoints.sort();
+
+        assert_eq!(endpoints, if sent == "q:sql" { SGLANG } else { VLLM });
+        assert_eq!(routed.model, "sql");
+        sent_models.push(sent);
+    }
+    assert!(sent_models.contains(&"sql".into()) && sent_models.contains(&"q:sql".into()));
+}
+
+#[tokio::test]
+async fn adapter_request_avoids_sglang_behind_a_proxy_that_keeps_the_body() {
+    let picker = mixed_pool();
+
+    let open = route_chats(&picker, "").await;
+
+    let mut endpoints = open.iter().flat_map(|routed| &routed.endpoints);
+    assert!(endpoints.all(|engine| VLLM.contains(&engine.to_string().as_str())));
+}
+
+#[tokio::test]
+async fn adapter_request_avoids_an_engine_that_has_not_answered_yet() {
+    let picker = Picker::new(pool(Strategy::LoadOnly, &[VLLM[0], SGLANG[0]]), &[]);
+    list_adapter(&picker, &VLLM[..1], "vllm");
+
+    let open = route_chats(&picker, CHAT).await;
+
+    assert!(
+        open.iter()
+            .all(|routed| routed.endpoints[0].to_string() == VLLM[0])
+    );
+}
+
+#[tokio::test]
+async fn adapter_request_that_sglang_cannot_serve_reaches_no_other_model() {
+    let picker = Picker::new(pool(Strategy::LoadOnly, &[VLLM[0], SGLANG[0]]), &[]);
+    list_adapter(&picker, &SGLANG[..1], "sglang");
+    picker.lists(VLLM[0], r#"{"id": "other", "owned_by": "llamacpp"}"#);
+
+    let routed = picker.route(post("/v1/responses", SQL)).await;
+
+    assert_eq!(routed.err().unwrap().kind, RefusedKind::BadRequest);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scorer_is_asked_for_the_adapters_blocks_at_sglang() {
+    let scorer = OwnScorer::with_events();
+    let scorers = Scorers::in_process(Arc::clone(&scorer) as _, &patient());
+    let view = pool(Strategy::Tracking(Default::default()), &SGLANG);
+    let picker = Picker::asking(view, scorers, patient());
+    list_adapter(&picker, &SGLANG, "sglang");
+
+    picker.first(post(CHAT, SQL)).await;
+
+    assert_eq!(scorer.last_query().lora.as_deref(), Some("sql"));
+}

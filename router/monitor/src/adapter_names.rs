@@ -1,0 +1,123 @@
+//! The name under which an engine applies a LoRA adapter.
+//!
+//! vLLM 0.36 takes the adapter's own name. SGLang 1.0.1 lists that name too, but takes only `BASE:ADAPTER`.
+//! It answers any other name with its base model, and clients rely on that for aliases. So a name that an
+//! SGLang does not list counts as an adapter's only if another engine has listed it as one, or if an operator
+//! has loaded or unloaded it.
+
+use common_engine::{EngineKind, ModelList};
+use quick_cache::sync::Cache;
+
+use crate::{Engine, Engines};
+
+/// Trainers give each step's adapter a new name.
+const NAMES_MAX: usize = 4_096;
+
+/// SGLang does not check the base model's name, and uses this one for a request that has none.
+const SGLANG_DEFAULT_MODEL: &str = "default";
+
+/// How one engine serves a request that names an adapter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AdapterAtEngine {
+    /// The name that SGLang needs. Only some of its routes read it.
+    Qualified(String),
+    /// The name that vLLM needs, for a request in SGLang's form.
+    Plain(String),
+    /// An operator has unloaded the adapter. SGLang would load it again for a qualified name.
+    Unloaded,
+    /// The engine has not answered yet, so it may be of any kind.
+    Unknown,
+}
+
+/// The names that engines have lately listed as adapters.
+pub(crate) struct ListedAdapterNames(Cache<String, ()>);
+
+impl Default for ListedAdapterNames {
+    fn default() -> Self {
+        Self(Cache::new(NAMES_MAX))
+    }
+}
+
+impl ListedAdapterNames {
+    pub(crate) fn add_from(&self, models: &ModelList) {
+        for adapter in models.iter().filter(|model| model.parent.is_some()) {
+            self.0.insert(adapter.id.clone(), ());
+        }
+    }
+}
+
+impl Engines {
+    /// Whether any engine or peer has ever listed an adapter.
+    pub fn has_seen_adapters(&self) -> bool {
+        !self.shared.listed_adapters.0.is_empty()
+    }
+}
+
+impl Engine {
+    /// `None` if `model` is no adapter, or if the engine takes the name as it is on all its routes. Another
+    /// gateway does, because it names the adapter for its own engines.
+    pub fn adapter_for(&self, model: &str) -> Option<AdapterAtEngine> {
+        if model.is_empty() || self.peer().is_some() || self.is_gateway() {
+            return None;
+        }
+
+        match self.kind() {
+            Some(EngineKind::Sglang) => self.adapter_at_sglang(model),
+            Some(EngineKind::Vllm) => self.adapter_at_vllm(model),
+            None if self.models().is_none() && self.is_known_adapter(model) => {
+                (!self.answers()).then_some(AdapterAtEngine::Unknown)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a name that the engine has not listed may be an adapter that it has loaded since.
+    pub fn may_have_new_adapters(&self) -> bool {
+        let has_lora_enabled = || {
+            let process = self.process.lock();
+            let identity = process.identity.as_ref();
+            identity.is_some_and(|identity| identity.has_lora_enabled)
+        };
+        self.may_resolve_adapters() || has_lora_enabled()
+    }
+
+    fn adapter_at_vllm(&self, model: &str) -> Option<AdapterAtEngine> {
+        let (_base, adapter) = model.split_once(':')?;
+        let models = self.models()?;
+        let listed = models.find(model)?;
+
+        let is_qualified = listed.parent.is_some() && listed.id == adapter;
+        is_qualified.then(|| AdapterAtEngine::Plain(listed.id.clone()))
+    }
+
+    fn adapter_at_sglang(&self, model: &str) -> Option<AdapterAtEngine> {
+        let models = self.models().unwrap_or_default();
+        match models.find(model) {
+            Some(listed) if listed.parent.is_none() => return None,
+            Some(listed) if listed.id != model => {
+                return Some(AdapterAtEngine::Qualified(model.to_owned()));
+            }
+            Some(_) => {}
+            None if !self.is_known_adapter(model) => return None,
+            None if self.is_unloaded_adapter(model) => return Some(AdapterAtEngine::Unloaded),
+            // SGLang loads an adapter again that it has evicted, and refuses one that it has never had.
+            None => {}
+        }
+
+        // SGLang splits the name at its first colon, which a URL of the weights may have too.
+        let base = models.base_models().next().map(|base| base.id.as_str());
+        let base = base.filter(|base| !base.contains(':'));
+        let base = base.unwrap_or(SGLANG_DEFAULT_MODEL);
+        Some(AdapterAtEngine::Qualified(format!("{base}:{model}")))
+    }
+
+    fn is_unloaded_adapter(&self, name: &str) -> bool {
+        self.shared.kept_adapters.borrow().is_loaded(name) == Some(false)
+    }
+
+    fn is_known_adapter(&self, name: &str) -> bool {
+        let shared = &self.shared;
+        shared.listed_adapters.0.get(name).is_some()
+            || shared.kept_adapters.borrow().is_loaded(name).is_some()
+    }
+}
