@@ -1,7 +1,7 @@
 //! What the steps know of a request: its path, its body's fields, its model, and hashes of its prompt.
 
-mod adapter_naming;
 mod checkpoints;
+mod engine_naming;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
 mod requirements;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 
-pub use adapter_naming::adapter_ignored;
+pub use engine_naming::adapter_ignored;
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};

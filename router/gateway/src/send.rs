@@ -4,9 +4,9 @@
 //! happened.
 
 mod aborted;
-mod adapter_name;
 mod candidates;
 pub(crate) mod connection;
+mod model_name;
 pub(crate) mod peers;
 mod plain;
 mod retry_policy;
@@ -316,7 +316,7 @@ impl<'a> RetryingRequestSender<'a> {
         transfers: &mut Option<Box<KvTransferPlan>>,
     ) -> RetryAction {
         let path = &current.path;
-        let named = self.name_adapter_for(&path.engine, transfers.as_deref_mut());
+        let named = self.name_model_for(&path.engine, transfers.as_deref_mut());
         if let Err(refused) = named.await {
             self.fatal = Some(refused);
             return RetryAction::End;

@@ -35,7 +35,7 @@ pub(super) struct Comparison<'a> {
     cached: CachedPrefixEstimator<'a>,
     sources: P2pSources<'a>,
     drained: &'a [Arc<Engine>],
-    /// The engines that must be sent another name for the request's adapter.
+    /// The engines that must be sent another name for the request's model.
     renaming: Vec<EngineId>,
 }
 

@@ -135,7 +135,11 @@ impl<'a> Shortlist<'a> {
         let model = &self.requirements.model;
         let mut engines = self.destinations.iter();
         let renamed_at = engines.find(|engine| self.requirements.model_at(engine).is_some())?;
-        Some(renamed_at.models()?.find(model)?.id.clone())
+        let models = renamed_at.models()?;
+        let adapter = models
+            .find(model)
+            .filter(|listed| listed.parent.is_some())?;
+        Some(adapter.id.clone())
     }
 
     /// Whether an address in a scorer's answer means an eligible engine.

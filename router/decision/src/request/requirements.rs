@@ -15,7 +15,7 @@ use router_monitor::{AllowedClusters, Engine};
 use router_openai::{ApiPath, Headers, RESERVE};
 
 use crate::RouteRequest;
-use crate::request::adapter_naming::{AdapterNaming, AdapterObstacle};
+use crate::request::engine_naming::{AdapterObstacle, EngineNaming};
 use crate::request::{AddressSet, ParsedRequest};
 
 /// The regions in which a request may be served, with commas between them. If the header stands
@@ -41,7 +41,7 @@ pub struct Requirements {
     pub(crate) pool: Option<usize>,
     /// The target model; empty where none was read.
     pub(crate) model: String,
-    adapter_naming: AdapterNaming,
+    engine_naming: EngineNaming,
     subset: AddressSet,
     pub(crate) clusters: AllowedClusters,
     pub(crate) purpose: Purpose,
@@ -71,7 +71,7 @@ impl Requirements {
         Self {
             pool,
             model: parsed.target_model().to_owned(),
-            adapter_naming: AdapterNaming::of(route, parsed),
+            engine_naming: EngineNaming::of(route, parsed),
             subset: AddressSet::of(&route.subset),
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
@@ -99,11 +99,11 @@ impl Requirements {
     /// The name that a permitted engine must be sent, if it differs from the target model's.
     #[must_use]
     pub fn model_at(&self, engine: &Engine) -> Option<String> {
-        self.adapter_naming.name_at(engine, &self.model).ok()?
+        self.engine_naming.name_at(engine, &self.model).ok()?
     }
 
     pub(crate) fn adapter_obstacle_at(&self, engine: &Engine) -> Option<AdapterObstacle> {
-        self.adapter_naming.name_at(engine, &self.model).err()
+        self.engine_naming.name_at(engine, &self.model).err()
     }
 
     /// Clients choose the sizes of some fields, so a cache must count them.
@@ -111,7 +111,7 @@ impl Requirements {
         let Self {
             pool: _,
             model,
-            adapter_naming: _,
+            engine_naming: _,
             subset,
             clusters,
             purpose: _,

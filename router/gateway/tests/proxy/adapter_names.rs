@@ -240,6 +240,7 @@ async fn sglang_keeps_its_aliases_and_its_own_ways_to_name_an_adapter() {
         ("POST /invocations", r#"{"model":"sql","lora_path":"sql"}"#),
         ("POST /invocations", r#"{"model":"q:sql"}"#),
         ("POST /v1/tokenize", SQL),
+        ("POST /api/chat", r#"{"model":"q:latest"}"#),
     ] {
         let answer = gateway.ask(route, "", body).await;
 
@@ -293,6 +294,35 @@ async fn unloaded_adapter_is_refused_and_stays_unloaded_at_sglang() {
 
     assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
     assert!(!sglang.state.has_adapter.load(Relaxed));
+}
+
+#[tokio::test]
+async fn sglang_with_new_weights_gets_their_path_on_the_route_that_checks_it() {
+    async fn respond(mut asked: ReceivedRequest) {
+        let body = asked.body.clone();
+        let status = if body.contains("/new") { 200 } else { 404 };
+        asked.answer(status, CLOSE, &body).await;
+    }
+    let sglang = TestEngine::start("q", respond).await;
+    sglang.route(
+        "/v1/models",
+        200,
+        r#"{"data":[{"id":"/new","owned_by":"sglang"}]}"#,
+    );
+    sglang.route(
+        "/server_info",
+        200,
+        r#"{"version":"1.0.1","served_model_name":"q"}"#,
+    );
+    sglang.route("/ready", 200, "");
+    let gateway = TestGateway::without_scorer(&[sglang.address]).await;
+
+    let answer = gateway
+        .ask("POST /v1/responses", "", r#"{"model":"q"}"#)
+        .await;
+
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    assert!(answer.contains(r#"{"model":"q"}"#), "{answer}");
 }
 
 #[tokio::test]

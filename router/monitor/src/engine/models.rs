@@ -115,6 +115,13 @@ impl Engine {
         Some(self.models.load().as_ref()?.find(model).is_some())
     }
 
+    /// The path that an SGLang lists in place of `model`, if that is its served name.
+    pub fn weights_path_for(&self, model: &str) -> Option<String> {
+        let models = self.models.load();
+        let path = &models.as_ref()?.alias()?.id;
+        self.lists_as_base(model).then(|| path.clone())
+    }
+
     /// Whether the engine has a base model of this name. An alias does not count.
     pub fn lists_as_base(&self, model: &str) -> bool {
         let models = self.models.load();

@@ -1,5 +1,5 @@
-//! Gives each attempt the name that its engine needs for the request's LoRA adapter. The decision has done so
-//! for its first choice, but a retry may reach another kind of engine.
+//! Gives each attempt the name that its engine needs for the request's model. The decision has done so for
+//! its first choice, but a retry may reach another kind of engine.
 
 use bytes::Bytes;
 use http::header::CONTENT_ENCODING;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::RetryingRequestSender;
 
 impl RetryingRequestSender<'_> {
-    pub(super) async fn name_adapter_for(
+    pub(super) async fn name_model_for(
         &mut self,
         engine: &Engine,
         transfers: Option<&mut KvTransferPlan>,

@@ -1,5 +1,8 @@
-//! Decides under which name an engine is asked for a request's LoRA adapter, and whether it can apply the
-//! adapter at all. An error is better than an answer from the base model.
+//! Decides under which name an engine is asked for a request's model.
+//!
+//! vLLM and SGLang name a LoRA adapter differently, and on some routes SGLang cannot apply one at all. An error
+//! is then better than an answer from the base model. After an update of its weights, SGLang also knows its
+//! base model only by their path, which some of its routes check.
 
 use router_monitor::{AdapterAtEngine, Engine};
 use router_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
@@ -12,8 +15,10 @@ const SGLANG_ADAPTER_PATHS: [&str; 3] = ["/embeddings", "/v2/embed", "/score"];
 
 /// What a request's route and front end allow. The default changes no name, and excludes no engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct AdapterNaming {
+pub(crate) struct EngineNaming {
     sglang: SglangAdapterChoice,
+    /// SGLang refuses a base model that it does not list.
+    is_name_checked: bool,
     /// The front end can send a changed body.
     can_rename: bool,
 }
@@ -38,20 +43,18 @@ pub(crate) enum AdapterObstacle {
     UnknownEngine,
 }
 
-impl AdapterNaming {
+impl EngineNaming {
     pub(super) fn of(route: &RouteRequest, parsed: &ParsedRequest<'_>) -> Self {
         if parsed.target_model().is_empty() {
             return Self::default();
         }
 
-        let reads_name = match parsed.path {
-            ApiPath::Chat | ApiPath::Completion | ApiPath::Messages => true,
-            ApiPath::Named => {
-                let path = plain_path(&route.path);
-                SGLANG_ADAPTER_PATHS.iter().any(|last| path.ends_with(last))
-            }
-            _ => false,
-        };
+        let ends_with =
+            |last: &str| parsed.path == ApiPath::Named && plain_path(&route.path).ends_with(last);
+        let reads_name = matches!(
+            parsed.path,
+            ApiPath::Chat | ApiPath::Completion | ApiPath::Messages
+        ) || SGLANG_ADAPTER_PATHS.into_iter().any(ends_with);
         let has_lora_path = parsed.adapter().is_some()
             && !matches!(parsed.path, ApiPath::Messages | ApiPath::Responses);
 
@@ -62,9 +65,13 @@ impl AdapterNaming {
         } else {
             SglangAdapterChoice::Never
         };
-        // A proxy that sends no path forwards the client's own body.
-        let can_rename = !route.path.is_empty();
-        Self { sglang, can_rename }
+
+        Self {
+            sglang,
+            is_name_checked: parsed.path == ApiPath::Responses || ends_with("/v2/embed"),
+            // A proxy that sends no path forwards the client's own body.
+            can_rename: !route.path.is_empty(),
+        }
     }
 
     /// The name that `engine` must be sent in place of `model`. `Ok(None)` if it takes `model`.
@@ -74,7 +81,8 @@ impl AdapterNaming {
         model: &str,
     ) -> Result<Option<String>, AdapterObstacle> {
         let Some(adapter) = engine.adapter_for(model) else {
-            return Ok(None);
+            let takes_path = self.is_name_checked && self.can_rename;
+            return Ok(takes_path.then(|| engine.weights_path_for(model)).flatten());
         };
 
         let name = match (adapter, self.sglang) {
