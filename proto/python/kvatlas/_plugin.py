@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ._asynchronous import AsyncClient
 from ._client import DEFAULT_URL
 from ._errors import Error
-from ._picks import Picks
+from ._picks import Pick, Picks, _field
+from ._raw_body import FIELDS
 from ._types import PickRequest
 
 _PAUSE_SECONDS = 5
@@ -99,6 +100,15 @@ class Advisor:
             for each in pool
             if (address := each["address"]) in addresses
         ]
+
+    def warn_if_renamed(self, model: str, request: Mapping[str, Any], pick: Pick) -> None:
+        """For a host that sends the body unchanged. `model` and `request` are those given to `place`."""
+        sent = next((_field(request[name], "model") for name in FIELDS if name in request), None)
+        # If `model` is not the body's, the application selects it by other means.
+        if sent and model in ("", sent) and pick.model != sent:
+            text = f"{pick.url} needs `{pick.model}` instead of `{sent}`, and its base model may answer; "
+            text += "use that name in requests, or send them through `kvatlas gateway`"
+            self.warn("renamed", text, lacking="the engine's name for the model")
 
     def warn(self, cause: str, text: str, lacking: str = "KVAtlas") -> None:
         """Logs once for each cause, and again only after a minute without it."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import litellm
-from cachetools import TTLCache
+from cachetools import LRUCache, TTLCache
 from litellm.caching.dual_cache import DualCache
 from litellm.router_utils.pre_call_checks.prompt_caching_deployment_check import PromptCachingDeploymentCheck
 
@@ -46,6 +46,8 @@ class _Attempt:
     model: str
     api: str
     predicted_body: Mapping[str, Any] | None
+    # From the deployment's `model` to the pick's, both with the provider's prefix. Empty if they are equal.
+    renamed: Mapping[str, str]
     stop_watching: Callable[[], object] = lambda: None
 
 
@@ -58,6 +60,8 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         self._attempts: TTLCache[str, _Attempt] = TTLCache(100_000, 10 * _TTL_SECONDS)
         # The deployment of each ticket whose call LiteLLM has not begun.
         self._unsent: dict[str, str] = {}
+        # The ids of the deployments that KVAtlas has been offered.
+        self._offered: LRUCache[str, None] = LRUCache(100_000)
         self._by_text_until: dict[tuple[str, str], float] = {}
         self._dry_runs = ThreadPoolExecutor(thread_name_prefix="kvatlas")
 
@@ -87,7 +91,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         return [each for each in healthy_deployments if each["model_info"]["id"] == preferred] or healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> dict[str, Any] | None:
-        """Tells the engine its rank, its prefill endpoint and its source."""
+        """Tells the engine its rank, its prefill endpoint and its source, and names the model as it needs."""
         self._warn_if_never_asked()
         pick = self._find(kwargs)
         preferred = self._unsent.pop(pick.ticket, None) if pick else None
@@ -98,8 +102,15 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             text = f"a rule in LiteLLM's `router_settings` has excluded {pick.url}; {_USE_GATEWAY}"
             self._advisor.warn("overruled", text)
             return None
-        if not pick or not pick.headers:
+        if not pick:
             return None
+
+        # Nested calls carry the same ticket, and may go to another model or engine.
+        attempt = self._attempts.get(pick.ticket)
+        if attempt and kwargs.get("model") in attempt.renamed and kwargs.get("api_base") == pick.endpoint.candidate:
+            kwargs = {**kwargs, "model": attempt.renamed[kwargs["model"]]}
+        if not pick.headers:
+            return kwargs
         if pick.extra_body:
             kwargs = {**kwargs, "extra_body": {**(kwargs.get("extra_body") or {}), **pick.extra_body}}
         return {**kwargs, "extra_headers": {**(kwargs.get("extra_headers") or {}), **pick.headers}}
@@ -177,10 +188,13 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         engines = _engines(deployments, call)
         if engines is None and sum(bool(each["litellm_params"].get("api_base")) for each in deployments) > 1:
             self._warn_of_unmarked(model, deployments)
-        if not engines or len(engines) < 2:
+        if not engines:
             return None
 
         first = next(iter(engines.values()))
+        # The only engine that a retry or session affinity has left may still need another name for the model.
+        if len(engines) == 1 and first["model_info"]["id"] not in self._offered:
+            return None
         router = RouterState(first["model_info"]["id"])
         obstacle = "routing_groups" if router.is_priority_group(model) else _obstacle(engines)
         if obstacle:
@@ -191,6 +205,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             text = f"LiteLLM's router was not found; {_USE_TESTED_VERSION}"
             self._advisor.warn("router", text, lacking="`max_parallel_requests`")
 
+        self._offered.update(dict.fromkeys(each["model_info"]["id"] for each in engines.values()))
         if self._advisor.is_paused:
             return None
         body = await self._predict(api, call, first, router)
@@ -201,7 +216,8 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             return None
 
         deployment_id: str = engines[pick.endpoint.candidate]["model_info"]["id"]
-        self._keep(call, _Attempt(pick, deployment_id, model, api, body))
+        renamed = _renamed(first["litellm_params"]["model"], served_model, pick)
+        self._keep(call, _Attempt(pick, deployment_id, model, api, body, renamed))
         return deployment_id
 
     async def _predict(
@@ -297,6 +313,12 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
 def _builtin_check() -> Any:
     return next((each for each in litellm.callbacks if type(each) is PromptCachingDeploymentCheck), None)
+
+
+def _renamed(deployment_model: str, served_model: str, pick: Pick) -> dict[str, str]:
+    if not served_model or pick.model == served_model or not deployment_model.endswith(served_model):
+        return {}
+    return {deployment_model: deployment_model.removesuffix(served_model) + pick.model}
 
 
 def _engines(deployments: list[Any], call: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -97,6 +97,8 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         if picks is None:
             return None
         pick, replica = picks[0], engines[picks[0].endpoint.candidate]
+        # Ray lets a router choose a replica, but not change the request.
+        self._advisor.warn_if_renamed(metadata.multiplexed_model_id or self._model, request, pick)
         self._track(pick, replica, pending)
         return replica
 

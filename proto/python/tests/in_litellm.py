@@ -2,16 +2,19 @@
 
 import asyncio
 import os
+import re
 import sys
 import tempfile
 import unittest
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from adapter_engines import ADAPTER, QUALIFIED, start_pool
 from agents import assert_scored_as_sent, requests_with_tools
 from conversations import ENGINES, REQUESTS, SPEED, chat, talk, text, through_gateway
 from fleet import MODEL, Atlas, call, example, free_address, start, start_engines, wait_for
@@ -31,8 +34,6 @@ def deployment(engine: str, **params: Any) -> dict[str, Any]:
 
 class Proxy(unittest.TestCase):
     def start_proxy(self, with_plugin: bool, change: Callable[[Any], None] = lambda _: None) -> None:
-        import openai
-
         engines, self.atlas = start_engines(self, ENGINES, SPEED), Atlas(self)
         config = yaml.safe_load(example("litellm.md", "model_list:", self.atlas, engines))
         config["model_list"] += [deployment(engine) for engine in engines[2:]]
@@ -41,6 +42,11 @@ class Proxy(unittest.TestCase):
             del config["litellm_settings"]
         change(config)
         self.engines = engines
+        self.start_litellm(config)
+
+    def start_litellm(self, config: Any) -> None:
+        import openai
+
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "config.yaml").write_text(yaml.safe_dump(config))
         self.log, address = folder / "log", free_address()
@@ -94,6 +100,23 @@ class Proxy(unittest.TestCase):
         self.atlas.wait_until_idle()
         talk("LiteLLM, KVAtlas killed half way", self.send, self.atlas.process.kill)
         self.assertEqual(self.log.read_text().count("Routing without KVAtlas"), 1)
+
+    def test_an_adapter_answers_under_the_name_of_the_client(self) -> None:
+        engines, self.atlas = start_pool(self, "sglang", "sglang")
+        config = {
+            "model_list": [deployment(engine.address, model=f"hosted_vllm/{ADAPTER}") for engine in engines],
+            "litellm_settings": {"callbacks": "kvatlas.litellm.routing"},
+            "general_settings": {"master_key": f"sk-{os.urandom(16).hex()}"},
+        }
+        self.start_litellm(config)
+
+        bodies = {"/chat/completions": chat(1), "/completions": {"prompt": "Hi"}, "/messages": chat(2)}
+        for (path, body), stream in product(bodies.items(), (False, True)):
+            with self.subTest(path, stream=stream):
+                answer = self.client.post(path, body={**body, "model": "qwen", "stream": stream}, cast_to=str)
+                self.assertIn(f"weights of {ADAPTER}", answer)
+                self.assertEqual(set(re.findall(r'"model": ?"(.*?)"', answer)), {"qwen"})
+        self.assertNotIn("Routing without", self.log.read_text())
 
 
 class Library(unittest.IsolatedAsyncioTestCase):
@@ -267,7 +290,7 @@ class Library(unittest.IsolatedAsyncioTestCase):
         deployments = [deployment(engine) for engine in self.engines]
         router = self.router(deployments, optional_pre_call_checks=["session_affinity"])
         served_by = {await self.served_by(router, seed, metadata={"session_id": "one"}) for seed in range(9)}
-        self.assertEqual(served_by, {(await self.results(1))[0]["served_by"]})
+        self.assertEqual(served_by, {(await self.results(9))[0]["served_by"]})
 
     async def test_a_filter_after_the_plugin_holds(self) -> None:
         import litellm
@@ -328,6 +351,85 @@ class Library(unittest.IsolatedAsyncioTestCase):
         with self.assertRaisesRegex((ValueError, *litellm.LITELLM_EXCEPTION_TYPES), "tag"):
             await self.served_by(router, 1, metadata={"tags": ["free"]})
         self.assertFalse((await self.results(1))[0]["complete"])
+
+
+class AdapterNames(unittest.IsolatedAsyncioTestCase):
+    def start_router(self, kinds: tuple[str, ...], name: str = ADAPTER, **settings: Any) -> Any:
+        import litellm
+        from kvatlas.litellm import Routing
+
+        self.engines, self.atlas = start_pool(self, *kinds)
+        litellm.logging_callback_manager._reset_all_callbacks()
+        litellm.callbacks.append(Routing(self.atlas.url, timeout=60))
+        deployments = [deployment(engine.address, model=f"hosted_vllm/{name}") for engine in self.engines]
+        return litellm.Router(deployments, **{"num_retries": 0, **settings})
+
+    async def assert_adapter_answers(self, request: Awaitable[Any]) -> None:
+        answer = await request
+        parts = [part async for part in answer] if hasattr(answer, "__aiter__") else [answer]
+        self.assertIn(f"weights of {ADAPTER}", str(parts))
+
+    async def test_each_kind_of_engine_gets_its_name_on_every_api(self) -> None:
+        for kind, name in (("sglang", ADAPTER), ("vllm", QUALIFIED)):
+            router = self.start_router((kind, kind), name)
+            calls = {
+                "chat": partial(router.acompletion, "qwen", chat(1)["messages"]),
+                "completion": partial(router.atext_completion, "qwen", "Hi"),
+                "messages": partial(router.aanthropic_messages, **{**chat(2), "model": "qwen"}),
+            }
+            for (api, send), stream in product(calls.items(), (False, True)):
+                with self.subTest(kind, api=api, stream=stream), self.assertNoLogs("kvatlas", "WARNING"):
+                    await self.assert_adapter_answers(send(stream=stream))
+
+    async def test_responses_for_an_adapter_go_to_vllm(self) -> None:
+        router = self.start_router(("sglang", "sglang", "vllm"))
+        for seed in range(8):
+            await self.assert_adapter_answers(router.aresponses(model="qwen", input=text(400, seed)))
+
+    async def test_responses_that_become_chats_get_the_adapter_at_sglang(self) -> None:
+        import litellm
+
+        self.start_router(("sglang", "sglang"))
+        params = {"model": f"openai/{ADAPTER}", "api_key": "none", "use_chat_completions_api": True}
+        deployments = [deployment(each.address, **params) | {"model_info": {"kvatlas": True}} for each in self.engines]
+        router = litellm.Router(deployments)
+
+        await self.assert_adapter_answers(router.aresponses(model="qwen", input="Hi"))
+        await self.assert_adapter_answers(router.aanthropic_messages(**{**chat(1), "model": "qwen"}))
+
+    async def test_a_retry_at_the_only_other_engine_gets_its_name(self) -> None:
+        for name in (ADAPTER, QUALIFIED):
+            router = self.start_router(("vllm", "sglang"), name, num_retries=2)
+            await self.assert_adapter_answers(router.acompletion("qwen", chat(1)["messages"]))
+            (holder,) = [engine for engine in self.engines if engine.requested_models]
+
+            holder.is_failing = True
+            await self.assert_adapter_answers(router.acompletion("qwen", chat(1)["messages"]))
+
+            self.assertEqual(len(holder.requested_models), 2)
+            names = [set(engine.requested_models) for engine in self.engines]
+            self.assertEqual(names, [{ADAPTER}, {QUALIFIED}])
+
+    async def test_later_turns_of_a_session_get_the_name(self) -> None:
+        router = self.start_router(("sglang", "sglang"), optional_pre_call_checks=["session_affinity"])
+        for seed in range(3):
+            turn = router.acompletion("qwen", chat(seed)["messages"], metadata={"session_id": "one"})
+            await self.assert_adapter_answers(turn)
+
+    async def test_only_the_picked_engine_and_model_are_renamed(self) -> None:
+        import litellm
+
+        router = self.start_router(("sglang", "sglang"))
+        plugin, request = litellm.callbacks[0], {**chat(1), "metadata": {"model_group": "qwen"}}
+        preferred = await plugin.async_preferred_deployment_id("qwen", router.model_list, None, request)
+        other, picked = sorted(router.model_list, key=lambda each: each["model_info"]["id"] == preferred)
+
+        async def sent_model(params: dict[str, Any]) -> Any:
+            return (await plugin.async_pre_call_deployment_hook({**request, **params}, None))["model"]
+
+        self.assertEqual(await sent_model(picked["litellm_params"]), f"hosted_vllm/{QUALIFIED}")
+        self.assertEqual(await sent_model(other["litellm_params"]), f"hosted_vllm/{ADAPTER}")
+        self.assertEqual(await sent_model({**picked["litellm_params"], "model": "openai/judge"}), "openai/judge")
 
 
 class Sources(WithTiers, unittest.IsolatedAsyncioTestCase):

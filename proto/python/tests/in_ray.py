@@ -10,6 +10,7 @@ from typing import Any
 import yaml
 from ray import serve
 
+from adapter_engines import ADAPTER, QUALIFIED, start_pool
 from conversations import ENGINES, REQUESTS, SPEED, chat, talk, through_gateway
 from fleet import Atlas, call, example, start_engines, wait_for
 
@@ -114,6 +115,21 @@ class Serve(unittest.TestCase):
         served_by = [each.result(timeout_s=120) for each in burst]
         self.assertLessEqual(served_by.count(holder), 20, served_by)
         self.atlas.wait_until_idle()
+
+    def test_an_adapter_name_that_sglang_ignores_is_one_warning(self) -> None:
+        (engine,), self.atlas = start_pool(self, "sglang")
+        options = yaml.safe_load(example("ray-serve.md", "request_router_config:", self.atlas))
+        replicas = serve.deployment(Replica, ray_actor_options={"num_cpus": 0}, **options)
+        self.deploy(replicas.bind([engine.address], True))
+
+        with self.assertNoLogs("kvatlas", "WARNING"):
+            self.assertIn(f"weights of {ADAPTER}", str(self.send({**chat(1), "model": QUALIFIED})))
+
+        with self.assertLogs("kvatlas", "WARNING") as logs:
+            for seed in range(3):
+                self.send({**chat(seed), "model": ADAPTER})
+        (warning,) = logs.output
+        self.assertIn(f"`{QUALIFIED}`", warning)
 
     def test_a_dropped_selection_leaves_no_load(self) -> None:
         async def choose() -> None:

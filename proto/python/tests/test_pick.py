@@ -6,12 +6,14 @@ import socket
 import threading
 import unittest
 from collections import Counter
+from itertools import product
 from typing import Any
 from unittest import mock
 
 import kvatlas
 from kvatlas._plugin import Advisor
 
+from adapter_engines import ADAPTER, QUALIFIED, start_pool
 from conversations import chat
 from fleet import MODEL, Atlas, call, free_address, start_engines, wait_for
 
@@ -155,6 +157,45 @@ class Picks(WithFleet):
 
         asyncio.run(run())
         self.assertEqual(self.load(), {})
+
+
+class AdapterNames(unittest.TestCase):
+    def setUp(self) -> None:
+        engines, self.atlas = start_pool(self, "vllm", "vllm", "sglang", "sglang")
+        addresses = [engine.address for engine in engines]
+        self.vllm, self.sglang = addresses[:2], addresses[2:]
+
+    def test_every_endpoint_of_a_pick_applies_the_adapter_under_its_model(self) -> None:
+        client = kvatlas.Client(self.atlas.url, timeout=60)
+        self.addCleanup(client.close)
+
+        for name, candidates in product((ADAPTER, QUALIFIED), (self.vllm, self.sglang, self.vllm + self.sglang)):
+            with self.subTest(name, candidates=candidates), client.pick(name, text="Hi", candidates=candidates) as pick:
+                body = {"model": pick.model, "prompt": "Hi"}
+                answers = [call(f"{each.url}/v1/completions", body)["choices"][0]["text"] for each in pick.endpoints]
+                self.assertEqual(answers, [f"weights of {ADAPTER}"] * 2)
+
+    def test_a_host_that_cannot_rename_warns_once_and_only_of_a_wrong_name(self) -> None:
+        advisor = Advisor(self.atlas.url, timeout=60)
+        self.addCleanup(advisor._client._client.close)
+
+        def route(model: str, in_body: str, candidates: list[str]) -> None:
+            request: kvatlas.PickRequest = {"completion": {"model": in_body, "prompt": "Hi"}}
+            picks = asyncio.run(advisor.place(model, [request], candidates))
+            assert picks
+            advisor.warn_if_renamed(model, request, picks[0])
+
+        with self.assertNoLogs("kvatlas", "WARNING"):
+            route("", ADAPTER, self.vllm)
+            route("", QUALIFIED, self.sglang)
+            route("", MODEL, self.sglang)
+            route(ADAPTER, MODEL, self.sglang)
+
+        with self.assertLogs("kvatlas", "WARNING") as logs:
+            route("", ADAPTER, self.sglang)
+            route(ADAPTER, ADAPTER, self.sglang)
+        (warning,) = logs.output
+        self.assertIn(f"`{QUALIFIED}`", warning)
 
 
 class Plugins(unittest.TestCase):
