@@ -397,7 +397,9 @@ type PickResponse struct {
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// How the prompt was compared: `tracking`, `estimated`, `load` or `fallback`.
 	Mode string `protobuf:"bytes,5,opt,name=mode,proto3" json:"mode,omitempty"`
-	// The model to ask the engine for. It differs from the request's where the pool renames models.
+	// The model to ask any of the `endpoints` for. It differs from the request's where the pool
+	// renames models, and where the engine needs another form of a LoRA adapter's name: `ADAPTER` for
+	// vLLM, `BASE:ADAPTER` for SGLang.
 	Model string `protobuf:"bytes,6,opt,name=model,proto3" json:"model,omitempty"`
 	// An estimate unless the request had token ids, or an endpoint holds the whole prompt.
 	PromptTokens uint32 `protobuf:"varint,7,opt,name=prompt_tokens,json=promptTokens,proto3" json:"prompt_tokens,omitempty"`
