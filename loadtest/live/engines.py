@@ -6,7 +6,18 @@ from pathlib import Path
 
 from install import Installation
 from manual import documented_command
-from model import ADAPTER, ALIAS, MODEL, VISION_MODEL, hub_home, random_adapter, template_with_tools, vision_model
+from model import (
+    ADAPTER,
+    ADAPTER_RANK,
+    ALIAS,
+    MODEL,
+    VISION_MODEL,
+    drawn_model,
+    hub_home,
+    random_adapter,
+    template_with_tools,
+    vision_model,
+)
 from processes import Server
 
 CACHE_TOKENS = 2048
@@ -25,6 +36,8 @@ BOOTSTRAP_PORT = 8999
 CLOSED_PORT = 8997
 # The KV cache of 32 tokens of the model, in float32.
 BLOCK_BYTES = 1_474_560
+# The weights with which the engines of `for_recipes` start.
+FIRST_WEIGHTS = "old"
 WARM_ENGINES = ("vllm-wrapped", "vllm-no-replay", "sglang-wrapped", "sglang-no-replay")
 SGL_ROUTER_ENGINES = ("sglang-paged-a", "sglang-paged-b")
 SGL_ROUTER_ENGINES_WITH_RANKS = ("sglang-ranks-a", "sglang-ranks-b")
@@ -40,7 +53,7 @@ SGLANG_ON_CPU = "--device cpu --attention-backend torch_native"
 
 
 def all_engines(installation: Installation) -> dict[str, Server]:
-    adapters = f"--enable-lora --max-lora-rank 8 --lora-modules {ADAPTER}={random_adapter(installation)}"
+    adapters = f"--enable-lora --max-lora-rank {ADAPTER_RANK} --lora-modules {ADAPTER}={random_adapter(installation)}"
     ranks = "--data-parallel-size 2 --enable-scale-out"
     engines = [
         vllm(installation, "vllm-a", 8000, FREE_PORTS, adapters),
@@ -57,6 +70,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         *for_sgl_router(installation),
         *warm(installation),
         *apart(installation),
+        *for_recipes(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
         *with_tiers(installation, "fs", 8011, [fs_tier(installation)]),
     ]
@@ -161,6 +175,29 @@ def apart(installation: Installation) -> list[Server]:
         server.command += f"--disaggregation-transfer-backend nixl --disaggregation-mode {flags}".split()
         server.environment = {**server.environment, **LOOPBACK_UCX, "SGLANG_HOST_IP": "127.0.0.1"}
         engines.append(server)
+    return engines
+
+
+def for_recipes(installation: Installation) -> list[Server]:
+    """The model is narrow, and the caches hold all prompts of a scenario. Each vLLM has a CPU tier."""
+    tokens = 8 * CACHE_TOKENS
+    adapters = f"--enable-lora --max-lora-rank {ADAPTER_RANK}"
+    # The tier's size is given in blocks of the real model. Each holds 90 narrow ones.
+    cpu_blocks, blocks = 8, f"--num-gpu-blocks-override {tokens // 32}"
+    # On CPUs, vLLM applies the adapter in its last slot to the base model's requests of a batch. So that stays empty.
+    slots = "--max-loras 4"
+
+    with_cpu_tier, _ = with_tiers(installation, "recipes", 8000, [], cpu_blocks, f"{blocks} {adapters} {slots}")
+    with_files = with_tiers(installation, "recipes-fs", 8011, [fs_tier(installation)], cpu_blocks, blocks)
+    other_kind = sglang(installation, "sglang-recipes", 8003, fixed_ports(5577))
+    other_kind.command += f"--max-total-tokens {tokens} {adapters} --lora-target-modules o_proj".split()
+    other_kind.command += ["--lora-backend", "torch_native"]
+
+    weights = drawn_model(installation, FIRST_WEIGHTS)
+    home = hub_home(installation, "recipes", template_with_tools(), is_narrow=True, weights=weights)
+    engines = [with_cpu_tier, other_kind, *with_files]
+    for server in engines:
+        server.environment = {**server.environment, "HF_HOME": str(home)}
     return engines
 
 

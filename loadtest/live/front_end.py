@@ -1,6 +1,7 @@
 """KVAtlas with the quickstart's commands, and what it says about itself."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -116,6 +117,18 @@ class FrontEnd:
         done = subprocess.run([self._kvatlas, "pool", *arguments], capture_output=True, text=True, timeout=400)
         if done.returncode:
             raise Failure(f"kvatlas pool {' '.join(arguments)} ended with {done.returncode}: {done.stderr}")
+
+    def shell(self, line: str) -> str:
+        """Runs a line of the manual, in which `kvatlas` is the tested program. Returns all that it has printed."""
+        function = 'kvatlas() { "$KVATLAS" "$@"; }'
+        command, environment = ["sh", "-c", f"exec 2>&1; {function}; {line}"], {"KVATLAS": str(self._kvatlas)}
+        done = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=400)
+        with (self._folder / "shell.log").open("a") as log:
+            log.write(f"$ {line}\n{done.stdout}")
+
+        if done.returncode:
+            raise Failure(f"`{line}` ended with {done.returncode}: {done.stdout}")
+        return done.stdout
 
     def findings(self) -> list[str]:
         doctor = subprocess.run([self._kvatlas, "doctor", "--json"], capture_output=True, text=True, timeout=60)

@@ -78,6 +78,10 @@ class Installation:
         # The image processor of all Qwen models imports this one, which looks up its kernels for AMX at once.
         qwen = self.sglang / "sglang/srt/models/qwen3_5.py"
         patch(qwen, "torch.ops.sgl_kernel.", '__import__("sgl_kernel").')
+        # Adapters ask for pinned memory, which needs a GPU's driver.
+        for file in ("layers.py", "backend/torch_backend.py"):
+            patch(self.sglang / "sglang/srt/lora" / file, "pin_memory=True", "pin_memory=False")
+            patch(self.sglang / "sglang/srt/lora" / file, ".pin_memory()", ".clone()")
         # Without a timeout, in microseconds, NIXL's progress threads keep the processors busy in an idle engine.
         nixl = self.site_packages / "nixl_cu13/_api.py"
         patch(nixl, "pthrDelay = 0\n", "pthrDelay = 10_000\n")

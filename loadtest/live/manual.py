@@ -1,5 +1,6 @@
-"""Reads the engines' commands from the manual, so that a scenario runs what a reader would."""
+"""Reads commands from the manual, so that a scenario runs what a reader would."""
 
+import re
 import shlex
 from dataclasses import dataclass
 
@@ -27,3 +28,17 @@ def documented_command(page: str, program: str, model: str) -> Command:
         if found:
             return Command(dict(word.split("=", 1) for word in shlex.split(variables)), shlex.split(arguments))
     raise Failure(f"{page} has no command with `{program}`")
+
+
+def documented_line(page: str, heading: str, words: str) -> str:
+    """The first line of shell under the heading that has these words. It is in a block of code, or in the text."""
+    sections = re.split(r"^#+ ", (REPOSITORY / page).read_text(), flags=re.MULTILINE)
+    section = next((section for section in sections if section.startswith(f"{heading}\n")), "")
+    parts = section.split("```")
+    in_blocks = re.sub(r"&&\n *", "&& ", "".join(parts[1::2])).splitlines()
+    in_text = "".join(parts[::2]).split("`")[1::2]
+
+    for line in [*in_blocks, *in_text]:
+        if words in line:
+            return line.strip()
+    raise Failure(f"{page} has no line with `{words}` under the heading {heading!r}")

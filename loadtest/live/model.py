@@ -1,9 +1,11 @@
-"""Copies of the model in caches of the hub's form, where they are found by name, narrower models, and an adapter."""
+"""Copies of the model in caches of the hub's form, where they are found by name, narrower models, and adapters."""
 
 import json
+import math
 import random
 import shutil
 import struct
+from array import array
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -17,7 +19,7 @@ COMMIT = "0" * 40
 # With this class engines follow tokenizer.json, as they do for Qwen3 and Llama 3. With the published one they do not.
 PLAIN_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast"}
 # The fields of config.json that give the model two narrow layers.
-NARROW = {
+NARROW: dict[str, int] = {
     "num_hidden_layers": 2,
     "hidden_size": 32,
     "intermediate_size": 64,
@@ -25,6 +27,13 @@ NARROW = {
     "num_key_value_heads": 1,
     "tie_word_embeddings": False,
 }
+WEIGHTS_FILE = "model.safetensors"
+ADAPTER_FILE = "adapter_model.safetensors"
+ADAPTER_RANK = 8
+# In the first layer, so that an adapter changes the KV cache of the later ones.
+ADAPTED_MODULE = "model.layers.0.self_attn.o_proj"
+# Large enough that the output of a narrow model depends on the whole prompt.
+DRAWN_DEVIATION = 0.25
 
 VISION_TEMPLATE = """
 {%- for message in messages %}<|im_start|>{{ message.role }}{{ '\\n' }}
@@ -52,9 +61,15 @@ def template_with_tools() -> str:
 
 
 def hub_home(
-    installation: Installation, name: str, template: str, *, published_class: bool = False, is_narrow: bool = False
+    installation: Installation,
+    name: str,
+    template: str,
+    *,
+    published_class: bool = False,
+    is_narrow: bool = False,
+    weights: Path | None = None,
 ) -> Path:
-    """Returns a value for HF_HOME under which MODEL has this chat template."""
+    """Returns a value for HF_HOME under which MODEL has this chat template. `weights` is another model's folder."""
     home = installation.root / "homes" / name
     repository = home / "hub" / f"models--{MODEL.replace('/', '--')}"
     snapshot = repository / "snapshots" / COMMIT
@@ -70,7 +85,7 @@ def hub_home(
         elif file == "config.json" and is_narrow:
             (snapshot / file).write_text(json.dumps(json.loads((installation.weights / file).read_text()) | NARROW))
         elif not (snapshot / file).exists():
-            (snapshot / file).hardlink_to(installation.weights / file)
+            (snapshot / file).hardlink_to((weights or installation.weights) / file)
     return home
 
 
@@ -120,24 +135,63 @@ def vision_model(installation: Installation) -> Path:
     return folder
 
 
-def random_adapter(installation: Installation) -> Path:
-    """Returns the folder of a LoRA adapter with random weights for one projection."""
-    folder, rank = installation.root / ADAPTER, 8
-    folder.mkdir(exist_ok=True)
-    config = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": ["q_proj"]}
-    (folder / "adapter_config.json").write_text(json.dumps(config))
-    width = json.loads((installation.weights / "config.json").read_text())["hidden_size"]
-    numbers, size = random.Random(1), 4 * rank * width
-    tensors = {
-        f"base_model.model.model.layers.0.self_attn.q_proj.lora_{name}.weight": {
-            "dtype": "F32",
-            "shape": shape,
-            "data_offsets": [start, start + size],
-        }
-        for name, shape, start in [("A", [rank, width], 0), ("B", [width, rank], size)]
+def drawn_model(installation: Installation, name: str) -> Path:
+    """Returns the folder of a narrow model whose weights are in a file. Each name has other weights."""
+    folder = narrow_model(installation, name)
+    config = json.loads((folder / "config.json").read_text())
+    width, inner, words = config["hidden_size"], config["intermediate_size"], config["vocab_size"]
+
+    shapes = {"model.embed_tokens": [words, width], "model.norm": [width], "lm_head": [words, width]}
+    layer = {
+        **{f"self_attn.{letter}_proj": [width, width] for letter in "qkvo"},
+        **{"mlp.gate_proj": [inner, width], "mlp.up_proj": [inner, width], "mlp.down_proj": [width, inner]},
+        **{"input_layernorm": [width], "post_attention_layernorm": [width]},
     }
+    for number in range(config["num_hidden_layers"]):
+        shapes |= {f"model.layers.{number}.{module}": shape for module, shape in layer.items()}
+
+    if not (folder / WEIGHTS_FILE).exists():
+        draw_weights(folder / WEIGHTS_FILE, shapes, DRAWN_DEVIATION)
+    return folder
+
+
+def drawn_adapter(installation: Installation, name: str) -> Path:
+    """Returns the folder of a LoRA adapter for a narrow model. Each name has other weights."""
+    return adapter(installation.root / "adapters" / name, NARROW["hidden_size"], DRAWN_DEVIATION)
+
+
+def random_adapter(installation: Installation) -> Path:
+    """Returns the folder of a LoRA adapter that changes the real model a little."""
+    width = json.loads((installation.weights / "config.json").read_text())["hidden_size"]
+    return adapter(installation.root / ADAPTER, width, deviation=0.01)
+
+
+def adapter(folder: Path, width: int, deviation: float) -> Path:
+    folder.mkdir(parents=True, exist_ok=True)
+    targets = [ADAPTED_MODULE.rpartition(".")[2]]
+    config = {"peft_type": "LORA", "r": ADAPTER_RANK, "lora_alpha": ADAPTER_RANK, "target_modules": targets}
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+
+    module = f"base_model.model.{ADAPTED_MODULE}"
+    shapes = {f"{module}.lora_A": [ADAPTER_RANK, width], f"{module}.lora_B": [width, ADAPTER_RANK]}
+    draw_weights(folder / ADAPTER_FILE, shapes, deviation)
+    return folder
+
+
+def draw_weights(file: Path, shapes: Mapping[str, list[int]], deviation: float) -> None:
+    """Writes a safetensors file with a weight for each module. The folder's name is the seed."""
+    numbers = random.Random(file.parent.name)
+    tensors, data = {}, b""
+    for module, shape in shapes.items():
+        # A vector is the scale of a norm.
+        mean = 1 if len(shape) == 1 else 0
+        values = array("f", (numbers.gauss(mean, deviation) for _ in range(math.prod(shape)))).tobytes()
+        offsets = [len(data), len(data) + len(values)]
+        tensors[f"{module}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": offsets}
+        data += values
+
     header = json.dumps(tensors).encode()
     header += b" " * (-len(header) % 8)
-    data = b"".join(struct.pack("<f", numbers.gauss(0, 0.01)) for _ in range(2 * rank * width))
-    (folder / "adapter_model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + data)
-    return folder
+    unfinished = file.with_suffix(".unfinished")
+    unfinished.write_bytes(struct.pack("<Q", len(header)) + header + data)
+    unfinished.replace(file)

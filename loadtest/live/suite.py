@@ -13,6 +13,7 @@ import litellm_proxy
 import pictures
 import quickstart
 import real_text
+import recipes
 import rolling_update
 import scenarios
 import sgl_router
@@ -50,6 +51,7 @@ SCENARIOS = {
     **rolling_update.SCENARIOS,
     **sglang_apart.SCENARIOS,
     **transfers.SCENARIOS,
+    **recipes.SCENARIOS,
 }
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
