@@ -232,13 +232,20 @@ def adapter(run: Run, client: Client = through_proxy, *, envoy: bool = False) ->
     operator.expect_no_false_hits("after the replacement", SQL)
     operator.expect_version("after the replacement", SQL, SQL_V2)
 
+    _, sglang = run.engines
     with operator.traffic(MODEL, SQL) as answers:
-        operator.type("Unload a LoRA adapter", "unload-adapter")
+        operator.type("Unload a LoRA adapter", "pool drain", sglang)
     operator.expect_outcomes("during the unload", answers[SQL], [SQL_V2, FAILED])
     operator.expect_outcomes("the base model, meanwhile", answers[MODEL], [OLD])
     later = send_all(client, SQL, operator.earlier * (REQUESTS // EARLIER_PROMPTS))
-    operator.expect_outcomes("after the unload", later, [SQL_V2, FAILED])
-    run.expect_findings_to_end("at the end")
+    operator.expect_outcomes("after the unload", later, [FAILED])
+    run.expect_findings_to_end("after the unload")
+
+    # Without the drain SGLang may load the adapter again, but its base model must not answer.
+    operator.load_adapter()
+    with operator.traffic(SQL) as answers:
+        operator.type("Unload a LoRA adapter", "unload-adapter")
+    operator.expect_outcomes("during an unload without a drain", answers[SQL], [SQL_V1, FAILED])
 
 
 def adapter_in_all_apis(run: Run) -> None:
