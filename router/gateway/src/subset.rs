@@ -56,7 +56,7 @@ impl Gateway {
 
         let ignores_adapter = |engine: &Engine| match engine.adapter_for(&model) {
             Some(AdapterAtEngine::Qualified(name)) => name != model,
-            Some(AdapterAtEngine::Unloaded | AdapterAtEngine::Unknown) => true,
+            Some(AdapterAtEngine::Unloaded(_) | AdapterAtEngine::Unknown) => true,
             Some(AdapterAtEngine::Plain(_)) | None => false,
         };
         let snapshot = self.engines.current();

@@ -23,8 +23,8 @@ pub enum AdapterAtEngine {
     Qualified(String),
     /// The name that vLLM needs, for a request in SGLang's form.
     Plain(String),
-    /// An operator has unloaded the adapter. SGLang would load it again for a qualified name.
-    Unloaded,
+    /// An operator has unloaded the adapter. SGLang would load it again for this name.
+    Unloaded(String),
     /// The engine has not answered yet, so it may be of any kind.
     Unknown,
 }
@@ -92,23 +92,19 @@ impl Engine {
 
     fn adapter_at_sglang(&self, model: &str) -> Option<AdapterAtEngine> {
         let models = self.models().unwrap_or_default();
-        match models.find(model) {
+        let adapter = match models.find(model) {
             Some(listed) if listed.parent.is_none() => return None,
-            Some(listed) if listed.id != model => {
-                return Some(AdapterAtEngine::Qualified(model.to_owned()));
-            }
-            Some(_) => {}
-            None if !self.is_known_adapter(model) => return None,
-            None if self.is_unloaded_adapter(model) => return Some(AdapterAtEngine::Unloaded),
-            // SGLang loads an adapter again that it has evicted, and refuses one that it has never had.
-            None => {}
-        }
+            Some(listed) if listed.id != model => AdapterAtEngine::Qualified(model.to_owned()),
+            Some(_) => AdapterAtEngine::Qualified(qualified_name(&models, model)),
 
-        // SGLang splits the name at its first colon, which a URL of the weights may have too.
-        let base = models.base_models().next().map(|base| base.id.as_str());
-        let base = base.filter(|base| !base.contains(':'));
-        let base = base.unwrap_or(SGLANG_DEFAULT_MODEL);
-        Some(AdapterAtEngine::Qualified(format!("{base}:{model}")))
+            None if !self.is_known_adapter(model) => return None,
+            None if self.is_unloaded_adapter(model) => {
+                AdapterAtEngine::Unloaded(qualified_name(&models, model))
+            }
+            // SGLang loads an adapter again that it has evicted, and refuses one that it has never had.
+            None => AdapterAtEngine::Qualified(qualified_name(&models, model)),
+        };
+        Some(adapter)
     }
 
     fn is_unloaded_adapter(&self, name: &str) -> bool {
@@ -120,4 +116,11 @@ impl Engine {
         shared.listed_adapters.0.get(name).is_some()
             || shared.kept_adapters.borrow().is_loaded(name).is_some()
     }
+}
+
+fn qualified_name(models: &ModelList, adapter: &str) -> String {
+    // SGLang splits the name at its first colon, which a URL of the weights may have too.
+    let base = models.base_models().next().map(|base| base.id.as_str());
+    let base = base.filter(|base| !base.contains(':'));
+    format!("{}:{adapter}", base.unwrap_or(SGLANG_DEFAULT_MODEL))
 }

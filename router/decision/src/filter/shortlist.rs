@@ -281,11 +281,13 @@ impl<'a> Shortlist<'a> {
         let snapshot = self.filter.engines.of_pool(self.requirements.pool);
 
         // This is the usual case, and saves applying the rules twice.
-        let is_healthy = |engine: &Arc<Engine>| engine.health_tier() == HealthTier::Healthy;
+        let is_usable = |engine: &Arc<Engine>| {
+            engine.health_tier() == HealthTier::Healthy && self.requirements.permits(engine)
+        };
         let is_unchanged = Arc::ptr_eq(&snapshot, &self.set.snapshot)
             && !self.set.is_large()
             && snapshot.prefill.is_empty()
-            && self.destinations.iter().all(is_healthy);
+            && self.destinations.iter().all(is_usable);
         if is_unchanged {
             return Ok(());
         }

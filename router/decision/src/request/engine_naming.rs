@@ -74,32 +74,43 @@ impl EngineNaming {
         }
     }
 
-    /// The name that `engine` must be sent in place of `model`. `Ok(None)` if it takes `model`.
-    pub(super) fn name_at(
-        self,
-        engine: &Engine,
-        model: &str,
-    ) -> Result<Option<String>, AdapterObstacle> {
-        let Some(adapter) = engine.adapter_for(model) else {
-            let takes_path = self.is_name_checked && self.can_rename;
-            return Ok(takes_path.then(|| engine.weights_path_for(model)).flatten());
-        };
+    /// The name that `engine` must be sent in place of `model`. `None` if it takes `model`. An obstacle that
+    /// has arisen since the engine was chosen does not change that name.
+    pub(super) fn name_at(self, engine: &Engine, model: &str) -> Option<String> {
+        if !self.can_rename {
+            return None;
+        }
 
-        let name = match (adapter, self.sglang) {
-            (AdapterAtEngine::Plain(name), _) => name,
-            (_, SglangAdapterChoice::Settled) => return Ok(None),
-            (AdapterAtEngine::Unknown, _) => return Err(AdapterObstacle::UnknownEngine),
-            (AdapterAtEngine::Unloaded, _) => return Err(AdapterObstacle::Unloaded),
-            (_, SglangAdapterChoice::Never) => return Err(AdapterObstacle::IgnoredOnRoute),
-            (AdapterAtEngine::Qualified(name), SglangAdapterChoice::ByModelName) => name,
-        };
+        match engine.adapter_for(model) {
+            Some(adapter) => self.name_of(adapter).filter(|name| name != model),
+            None if self.is_name_checked => engine.weights_path_for(model),
+            None => None,
+        }
+    }
 
-        if name == model {
-            Ok(None)
-        } else if self.can_rename {
-            Ok(Some(name))
-        } else {
-            Err(AdapterObstacle::FixedBody)
+    pub(super) fn obstacle_at(self, engine: &Engine, model: &str) -> Option<AdapterObstacle> {
+        let adapter = engine.adapter_for(model)?;
+
+        match (&adapter, self.sglang) {
+            (AdapterAtEngine::Plain(_), _) | (_, SglangAdapterChoice::Settled) => {}
+            (AdapterAtEngine::Unknown, _) => return Some(AdapterObstacle::UnknownEngine),
+            (AdapterAtEngine::Unloaded(_), _) => return Some(AdapterObstacle::Unloaded),
+            (_, SglangAdapterChoice::Never) => return Some(AdapterObstacle::IgnoredOnRoute),
+            (AdapterAtEngine::Qualified(_), SglangAdapterChoice::ByModelName) => {}
+        }
+
+        let needs_other_name = self.name_of(adapter).is_some_and(|name| name != model);
+        (needs_other_name && !self.can_rename).then_some(AdapterObstacle::FixedBody)
+    }
+
+    /// `None` if the name does not matter, or is unknown.
+    fn name_of(self, adapter: AdapterAtEngine) -> Option<String> {
+        match adapter {
+            AdapterAtEngine::Plain(name) => Some(name),
+            AdapterAtEngine::Qualified(name) | AdapterAtEngine::Unloaded(name) => {
+                (self.sglang == SglangAdapterChoice::ByModelName).then_some(name)
+            }
+            AdapterAtEngine::Unknown => None,
         }
     }
 }

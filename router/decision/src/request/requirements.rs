@@ -99,11 +99,11 @@ impl Requirements {
     /// The name that a permitted engine must be sent, if it differs from the target model's.
     #[must_use]
     pub fn model_at(&self, engine: &Engine) -> Option<String> {
-        self.engine_naming.name_at(engine, &self.model).ok()?
+        self.engine_naming.name_at(engine, &self.model)
     }
 
     pub(crate) fn adapter_obstacle_at(&self, engine: &Engine) -> Option<AdapterObstacle> {
-        self.engine_naming.name_at(engine, &self.model).err()
+        self.engine_naming.obstacle_at(engine, &self.model)
     }
 
     /// Clients choose the sizes of some fields, so a cache must count them.

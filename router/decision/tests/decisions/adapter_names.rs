@@ -1,11 +1,14 @@
 //! The name of a LoRA adapter, for the front ends that send one body to all fallbacks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use router_decision::{PickerSettings, Routed, Scorers};
 use router_discovery::Strategy;
+use router_monitor::AdapterCommandRecord;
 use router_openai::RefusedKind;
 use serde_json::Value;
+use tokio::time::sleep;
 
 use crate::in_process::OwnScorer;
 use crate::pool::{Picker, patient, pool, post};
@@ -113,4 +116,26 @@ async fn scorer_is_asked_for_the_adapters_blocks_at_sglang() {
     picker.first(post(CHAT, SQL)).await;
 
     assert_eq!(scorer.last_query().lora.as_deref(), Some("sql"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn adapter_that_is_unloaded_while_its_request_is_scored_is_refused() {
+    let scorer = OwnScorer::with_events();
+    scorer.stays_silent();
+    let scorers = Scorers::in_process(scorer, &PickerSettings::default());
+    let view = pool(Strategy::Tracking(Default::default()), &SGLANG[..1]);
+    let picker = Picker::asking(view, scorers, PickerSettings::default());
+    list_adapter(&picker, &SGLANG[..1], "sglang");
+
+    let unload = async {
+        sleep(Duration::from_millis(1)).await;
+        picker.engines.take_adapter_record(AdapterCommandRecord {
+            name: "sql".to_owned(),
+            ..AdapterCommandRecord::default()
+        });
+        picker.lists(SGLANG[0], r#"{"id": "q", "owned_by": "sglang"}"#);
+    };
+    let (routed, ()) = tokio::join!(picker.route(post(CHAT, SQL)), unload);
+
+    assert_eq!(routed.err().unwrap().kind, RefusedKind::UnknownModel);
 }

@@ -42,6 +42,10 @@ impl OwnScorer {
         *self.does.lock().unwrap() = Does::Answer(Box::new(answer));
     }
 
+    pub(crate) fn stays_silent(&self) {
+        *self.does.lock().unwrap() = Does::Silent;
+    }
+
     pub(crate) fn last_query(&self) -> v1::ScoreRequest {
         let asked = self.asked.lock().unwrap();
         asked.last().expect("a query").0.clone()
