@@ -243,6 +243,7 @@ fn translate_context(
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
     let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
     context.older_readers = config.older_readers;
+    context.is_cpu_tier_shared = config.is_cpu_tier_shared;
     context
 }
 

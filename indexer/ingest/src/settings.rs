@@ -82,6 +82,9 @@ pub struct IngestSettings {
     /// heard by nobody.
     #[serde(skip)]
     pub is_alone: bool,
+    /// Whether the operator has declared the medium `cpu` of all engines as one shared tier.
+    #[serde(skip)]
+    pub is_cpu_tier_shared: bool,
     /// Whether the process answers `Score` on other threads, to which the ingestor's threads must
     /// offer their cores during a flood of events.
     #[serde(skip)]
@@ -130,6 +133,7 @@ impl Default for IngestSettings {
             cluster: "default".to_owned(),
             models: Vec::new(),
             is_alone: false,
+            is_cpu_tier_shared: false,
             yields_to_queries: false,
             batch_messages: 1024,
             backoff: Backoff::default(),

@@ -59,6 +59,8 @@ pub(crate) struct TranslateContext {
     pub(crate) metrics: IngestMetrics,
     /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
     pub(crate) older_readers: bool,
+    /// No engine then has a CPU tier of its own, whatever its events look like; see [`clears`].
+    pub(crate) is_cpu_tier_shared: bool,
     first_blocks: Arc<Mutex<FirstBlockHashes>>,
     unknown_fields: Arc<UnknownFieldLog>,
     pub(crate) probe: Arc<HashSettingsProbe>,
@@ -76,6 +78,7 @@ impl TranslateContext {
             findings,
             metrics,
             older_readers: false,
+            is_cpu_tier_shared: false,
             first_blocks: Arc::default(),
             unknown_fields: Arc::default(),
             probe: Arc::new(probe),
@@ -231,7 +234,8 @@ impl Translator {
             .expire(received.sequence, now, &context.offloaded);
         pending.message.changes.reserve_exact(message.events.len());
         markers::move_behind_blocks(&mut message.events);
-        self.cpu_tier.begin_message(received.sequence, &message);
+        let is_external = message.by_external_cache || context.is_cpu_tier_shared;
+        self.cpu_tier.begin_message(received.sequence, is_external);
         for event in message.events {
             self.translate_event(event, &mut pending, context);
         }

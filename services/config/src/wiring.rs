@@ -13,11 +13,12 @@ use common_server::memory;
 use common_server::no_proxy::bypasses_proxy;
 use indexer_ingest::{EngineKind, IngestSettings};
 use indexer_store::{Backend, EmbeddedSettings, MemoryCapacity};
+use proto_model::Medium;
 use proto_model::engine::EngineHasher;
 use scorer_prompt::{
     Engine, HubSettings, LibrarySettings, ModelLocation, ModelSource, ServingSettings,
 };
-use scorer_server::ModelsSettings;
+use scorer_server::{ModelsSettings, SharedTierSettings};
 
 use crate::config::Config;
 use crate::models::{EngineSection, ModelSection, is_directory};
@@ -30,9 +31,13 @@ const TEMPLATE_LIMIT: u64 = 1 << 20;
 
 /// Section `ingest`, with what the ingestor needs of other sections.
 pub fn ingest_settings(config: &Config) -> Result<IngestSettings> {
+    let is_common_cpu_tier = |tier: &SharedTierSettings| {
+        tier.endpoints.is_empty() && matches!(tier.medium.parse(), Ok(Medium::Cpu))
+    };
     let mut ingest = IngestSettings {
         cluster: config.cluster.clone(),
         is_alone: config.store.backend == Backend::Embedded,
+        is_cpu_tier_shared: config.scorer.shared_tiers.iter().any(is_common_cpu_tier),
         ..config.ingest.clone()
     };
 

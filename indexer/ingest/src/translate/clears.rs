@@ -12,7 +12,7 @@
 use proto_model::{Change, Medium};
 
 use super::Translator;
-use super::hashed::{HashedMessage, HashedStoreEvent};
+use super::hashed::HashedStoreEvent;
 use crate::settings::EngineKind;
 use crate::translate::pending::PendingMessage;
 
@@ -24,7 +24,7 @@ const CLEARED_CPU: Change = Change::Cleared {
 #[derive(Debug, Default)]
 pub(super) struct ObservedCpuTier {
     has_own_blocks: bool,
-    /// Blocks of LMCache or Mooncake.
+    /// Blocks of LMCache, Mooncake or another shared tier.
     has_external_blocks: bool,
     /// Whether no store has followed the last `AllBlocksCleared`, up to the current event.
     is_cleared: bool,
@@ -34,11 +34,11 @@ pub(super) struct ObservedCpuTier {
 }
 
 impl ObservedCpuTier {
-    pub(super) fn begin_message(&mut self, sequence: u64, message: &HashedMessage) {
+    pub(super) fn begin_message(&mut self, sequence: u64, is_external: bool) {
         if sequence == 0 {
             *self = Self::default();
         }
-        self.has_external_blocks |= message.by_external_cache;
+        self.has_external_blocks |= is_external;
         self.is_cleared = self.cleared_before == Some(sequence);
     }
 

@@ -70,6 +70,7 @@ impl SettingsConsumer {
                 "epp.scrape.key_file",
                 "gateway.engine_key",
                 "ingest",
+                "scorer.shared_tiers",
             ],
             Self::Scorer => &[
                 "cluster",

@@ -87,6 +87,16 @@ fn vllm_clear_keeps_a_cpu_tier_that_lmcache_shares_with_vllm() {
 }
 
 #[test]
+fn vllm_clear_keeps_a_cpu_tier_that_is_declared_as_shared() {
+    let mut pipeline = filled(self_describing);
+    pipeline.context.is_cpu_tier_shared = true;
+
+    pipeline.send(&[cleared()]);
+
+    assert_eq!(pipeline.keys_on(Medium::Cpu).len(), 1);
+}
+
+#[test]
 fn new_ingestor_drops_vllms_cpu_tier_with_its_next_store() {
     for offloaded in OWN {
         let mut pipeline = filled(offloaded);
