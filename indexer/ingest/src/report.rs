@@ -75,8 +75,21 @@ pub struct ReportedEngine {
     pub is_left_to_other: bool,
     #[serde(default)]
     pub model: Option<String>,
+    /// All of the engine's data-parallel ranks. Empty unless it names a socket for each.
+    #[serde(default)]
+    pub ranks: Vec<u32>,
     #[serde(default)]
     pub condition: EngineCondition,
+}
+
+fn confirmed_ranks(engine: &PoolEngine) -> Vec<u32> {
+    let mut publishing = Vec::from_iter(engine.sockets.iter().map(|socket| socket.rank));
+    publishing.sort_unstable();
+    if publishing == engine.ranks {
+        publishing
+    } else {
+        Vec::new()
+    }
 }
 
 impl IngestReport {
@@ -92,6 +105,7 @@ impl IngestReport {
             can_publish: engine.can_publish,
             is_left_to_other: pool.left_to_others.contains(&engine.address),
             model: engine.model.clone(),
+            ranks: confirmed_ranks(engine),
             condition: engine.condition.clone(),
         };
 

@@ -509,6 +509,7 @@ paths:
                         address: *text
                         can_publish: *flag
                         is_left_to_peer: *flag
+                        ranks: {type: array, items: *count}
                         model: {type: [string, "null"]}
                         condition:
                           type: object

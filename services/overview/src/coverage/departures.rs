@@ -2,9 +2,9 @@
 //!
 //! The index keeps an engine until `ingest.forget_after` has passed. Where a pool says which engines
 //! should run, the silence of any other is a planned change. It does not matter how that engine was
-//! connected, or which ingestor had it.
+//! connected, or which ingestor had it. The same holds for a rank that its engine has removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -20,6 +20,8 @@ pub(crate) struct Departures {
     clusters_with_pool: BTreeSet<String>,
     /// The cluster, if it is known, and each address that the engine's events may have.
     in_service: BTreeSet<(Option<String>, String)>,
+    /// By `cluster/address`, for the engines that have told all their ranks.
+    ranks: BTreeMap<String, BTreeSet<u32>>,
 }
 
 impl Departures {
@@ -34,6 +36,7 @@ impl Departures {
         Self {
             clusters_with_pool: clusters_with_pool(reports, pool),
             in_service,
+            ranks: present_ranks(reports),
         }
     }
 
@@ -42,8 +45,15 @@ impl Departures {
         !self.clusters_with_pool.is_empty() && self.in_service.is_empty()
     }
 
-    /// Whether the cluster of `cluster/address#rank` has a pool, in which that engine is not in service.
+    /// Whether the cluster of `cluster/address#rank` has a pool, in which that engine or rank is not in service.
     pub(crate) fn contains(&self, publisher: &str) -> bool {
+        if let Some((engine, rank)) = publisher.rsplit_once('#')
+            && let Some(present) = self.ranks.get(engine)
+            && rank.parse().is_ok_and(|rank| !present.contains(&rank))
+        {
+            return true;
+        }
+
         let cluster = cluster_of(publisher);
         let is_in_service = |cluster: Option<&str>| {
             let engine = (cluster.map(str::to_owned), address_of(publisher).to_owned());
@@ -54,6 +64,25 @@ impl Departures {
             && !is_in_service(Some(cluster))
             && !is_in_service(None)
     }
+}
+
+fn present_ranks(reports: &[Arc<IngestReport>]) -> BTreeMap<String, BTreeSet<u32>> {
+    let mut ranks = BTreeMap::<_, BTreeSet<_>>::new();
+    for report in reports {
+        let Some(cluster) = &report.cluster else {
+            continue;
+        };
+
+        for engine in report
+            .engines
+            .iter()
+            .filter(|engine| !engine.ranks.is_empty())
+        {
+            let name = format!("{cluster}/{}", engine.address);
+            ranks.entry(name).or_default().extend(&engine.ranks);
+        }
+    }
+    ranks
 }
 
 /// An ingestor with a pool names its cluster. The cluster of a picker is that of its engines' events.

@@ -158,6 +158,24 @@ fn publisher_has_departed_only_if_its_cluster_has_a_pool_without_it() {
 }
 
 #[test]
+fn rank_has_departed_only_if_its_engine_tells_its_ranks_without_it() {
+    for (ranks, rank, expected) in [
+        (vec![0, 1], 2, true),
+        (vec![0, 1], 1, false),
+        (vec![], 2, false),
+    ] {
+        let reports = [ingestor(&json!({"ranks": ranks}), &json!({}))];
+        let departures = Departures::of(&reports, None);
+
+        assert_eq!(
+            departures.contains(&format!("c/{OTHER}#{rank}")),
+            expected,
+            "{ranks:?} {rank}"
+        );
+    }
+}
+
+#[test]
 fn coverage_skips_endpoints_that_need_no_events() {
     let missing = |changes: &Value| {
         let pool = picker(changes);

@@ -187,6 +187,7 @@ mod tests {
             can_publish: true,
             is_left_to_other: false,
             model: None,
+            ranks: Vec::new(),
             condition: Default::default(),
         });
         let endpoint = json!({"name": "e", "address": address_of(routed), "url": "",

@@ -144,6 +144,7 @@ mod tests {
                     can_publish: true,
                     is_left_to_other: false,
                     model: None,
+                    ranks: Vec::new(),
                     condition: Default::default(),
                 }],
                 other_ingestors: with_lease - 1,
