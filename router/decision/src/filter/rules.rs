@@ -5,7 +5,8 @@
 //! - A constraint, such as a required label, holds even if it leaves no engine. It goes into
 //!   [`Requirements::permits`], and the top of `request/requirements.rs` has the steps.
 //! - A preference is a step of [`decode_engines`] that calls [`keep_best`], and so never leaves none.
-//!   Lists of models are such hints: they may cost a cache hit, but never a request.
+//!   Lists of models are such hints: they may cost a cache hit, but never a request, once the engines
+//!   have told their names.
 //!
 //! A rule learns about the request from [`Requirements`] only. It must not read an engine's load, which
 //! is a cost: large pools cache the result, and notice only changes of members, health tiers, models
