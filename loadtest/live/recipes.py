@@ -1,12 +1,14 @@
 """The lines of the guide to managing engines, as they are printed, under traffic. The output decides what is right."""
 
+import itertools
+import json
 import re
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 
-from apart import APIS, question
+from apart import APIS, Question, question
 from engines import ADMIN_KEY, FIRST_WEIGHTS, tier_folder
 from front_end import CLIENTS, OPERATORS
 from manual import documented_line
@@ -66,6 +68,8 @@ class Operator:
         }
         # These get no steady traffic, which would compute them again and so hide a stale cache or index.
         self.earlier = new_prompts(EARLIER_PROMPTS)
+        self._settings_file = run.installation.root / "run/recipes.yaml"
+        self.change_settings({})
 
         for engine in run.engines:
             restore(engine)
@@ -76,23 +80,31 @@ class Operator:
         key_file = run.installation.root / "run/admin-key"
         key_file.write_text(ADMIN_KEY)
         flags = [word for engine in run.engines for word in ("--endpoint", engine.address)]
-        flags += ["--set", f"gateway.engine_admin_key={key_file}"]
+        flags += ["--config", str(self._settings_file), "--set", f"gateway.engine_admin_key={key_file}"]
         flags += ["--shared-tier", "disk"] if tuple(engine.name for engine in run.engines) == WITH_FILES else []
 
         run.front_end.start(envoy=self._envoy, engine_flags=flags)
         self.wait_until_all_are_up()
 
+    def change_settings(self, settings: dict[str, object]) -> None:
+        changed = self._settings_file.with_suffix(".new")
+        changed.write_text(json.dumps(settings))
+        changed.replace(self._settings_file)
+
     def wait_until_all_are_up(self) -> None:
         for engine in self._run.engines:
             self._run.wait_until_up(engine)
 
-    def type(self, heading: str, words: str, engine: Server | None = None) -> str:
-        """Runs a line with the scenario's paths, and with the engine's address. Returns what it has printed."""
+    def type(self, heading: str, words: str, engine: Server | None = None, flags: str = "") -> str:
+        """Runs a line with the scenario's paths, and returns what it has printed.
+
+        `engine` takes the place of the guide's, and `flags` are added to each command.
+        """
         line = documented_line(GUIDE, heading, words)
         line = re.sub(r"(?<= )/\S+", lambda path: str(self.paths.get(path[0], path[0])), line)
         if engine:
             line = re.sub(r"10\.0\.0\.\d+:8000", engine.address, line)
-        return self._run.front_end.shell(line)
+        return self._run.front_end.shell(" && ".join(f"{command} {flags}" for command in line.split(" && ")))
 
     def load_adapter(self) -> None:
         self.type("Load a LoRA adapter", "load-adapter")
@@ -189,8 +201,9 @@ def restore(engine: Server) -> None:
     ask(engine.address, pause, {}, key=ADMIN_KEY)
     ask(engine.address, load, body, key=ADMIN_KEY)
     ask(engine.address, resume, {}, key=ADMIN_KEY)
-    # This fails if the adapter is not loaded.
-    call(engine.address, unload, {"lora_name": SQL}, key=ADMIN_KEY)
+    for name in (SQL, SQL_V2):
+        # This fails if the adapter is not loaded.
+        call(engine.address, unload, {"lora_name": name}, key=ADMIN_KEY)
 
 
 def wait_for_adapter(run: Run, engine: Server) -> None:
@@ -248,28 +261,62 @@ def adapter(run: Run, client: Client = through_proxy, *, envoy: bool = False) ->
     operator.expect_outcomes("during an unload without a drain", answers[SQL], [SQL_V1, FAILED])
 
 
-def adapter_in_all_apis(run: Run) -> None:
+def adapter_under_new_name(run: Run) -> None:
+    """The replacement that interrupts no request."""
+    operator = Operator(run)
+    operator.load_adapter()
+    operator.cache_earlier_prompts(SQL)
+
+    with operator.traffic(SQL) as answers:
+        run.front_end.pool("load-adapter", SQL_V2, str(operator.paths["/adapters/sql-v2"]))
+        operator.change_settings({"epp": {"rewrites": {SQL: {SQL_V2: 100}}}})
+        wait_for("the reload", lambda: "configuration reloaded" in run.front_end.log())
+    operator.expect_outcomes("during the replacement", answers[SQL], [SQL_V1, SQL_V2])
+    operator.expect_version("after the replacement", SQL, SQL_V2)
+
+    operator.type("Unload a LoRA adapter", "unload-adapter")
+    operator.expect_version("without the old version", SQL, SQL_V2)
+    run.expect_findings_to_end("at the end")
+
+
+def all_apis(run: Run) -> None:
     """Not all APIs have log probabilities, so each text is compared with the engine's answer to a direct request."""
     operator = Operator(run)
     operator.load_adapter()
+    expect_all_apis(run, "with the first weights")
 
+    # SGLang then lists the weights' path as its model.
+    operator.type("Update weights", "load-weights")
+    operator.wait_until_all_are_up()
+    expect_all_apis(run, "with new weights")
+
+
+def expect_all_apis(run: Run, when: str) -> None:
     for engine, other in zip(run.engines, reversed(run.engines), strict=True):
         run.front_end.pool("drain", other.address)
-        for path in APIS:
-            for is_streamed in (False, True):
-                asked = question(engine, path, is_streamed)
-                from_base = asked.text(engine.address)
-                asked.body["model"] = SQL
-                if is_sglang(engine) and path == "/v1/responses":
-                    status, _ = call(CLIENTS, path, asked.body)
-                    run.expect(status >= 400, f"{asked} got {status}, although only SGLang is up")
-                    continue
-
-                text = asked.text()
-                asked.body["model"] = name_at(engine, SQL)
-                is_right = text == asked.text(engine.address) != from_base
-                run.expect(is_right, f"{asked} at {engine.name}: {text!r}; the base model answers {from_base!r}")
+        for path, is_streamed in itertools.product(APIS, (False, True)):
+            expect_models_at(run, when, engine, question(engine, path, is_streamed))
         run.front_end.pool("add", other.address)
+    run.notes.append(f"{when}: {len(APIS)} APIs were asked at each engine, with and without streaming")
+
+
+def expect_models_at(run: Run, when: str, engine: Server, asked: Question) -> None:
+    """Only this engine gets the gateway's requests."""
+
+    def text(address: str, model: str) -> str:
+        asked.body["model"] = model
+        return asked.text(address)
+
+    what = f"{when}, {asked} at {engine.name}"
+    base = text(engine.address, ask(engine.address, "/v1/models")["data"][0]["id"])
+    run.expect(text(CLIENTS, MODEL) == base, f"{what}: the base model has not answered")
+
+    if is_sglang(engine) and asked.path == "/v1/responses":
+        status, _ = call(CLIENTS, asked.path, asked.body | {"model": SQL})
+        run.expect(status >= 400, f"{what}: SGLang ignores the adapter there, but the status is {status}")
+    else:
+        adapted = text(engine.address, name_at(engine, SQL))
+        run.expect(text(CLIENTS, SQL) == adapted != base, f"{what}: the adapter has not answered")
 
 
 def weights(run: Run) -> None:
@@ -292,6 +339,12 @@ def weights(run: Run) -> None:
     for model, version in [(MODEL, NEW), (SQL, SQL_ON_NEW)]:
         operator.expect_version(f"{model}, after a restart of KVAtlas", model, version)
         operator.expect_hits(f"{model}, after a restart of KVAtlas", model)
+
+    # Each step must find SGLang by the model's name, although it lists the weights' path.
+    operator.paths["/models/new"] = operator.versions[NEWER].model
+    operator.type("Update weights", "load-weights", flags=f"--model {MODEL}")
+    operator.wait_until_all_are_up()
+    operator.expect_version("after an update with --model", MODEL, NEWER)
     run.expect_findings_to_end("at the end")
 
 
@@ -371,7 +424,8 @@ SCENARIOS = {
     "recipe-adapter": Scenario(BOTH_KINDS, adapter),
     "recipe-adapter-envoy": Scenario(BOTH_KINDS, lambda run: adapter(run, envoy=True)),
     "recipe-adapter-pick": Scenario(BOTH_KINDS, lambda run: adapter(run, by_pick)),
-    "recipe-adapter-apis": Scenario(BOTH_KINDS, adapter_in_all_apis),
+    "recipe-adapter-rewrite": Scenario(BOTH_KINDS, adapter_under_new_name),
+    "recipe-apis": Scenario(BOTH_KINDS, all_apis),
     "recipe-weights": Scenario(BOTH_KINDS, weights),
     "recipe-sleep": Scenario(BOTH_KINDS, sleep),
     "recipe-drain": Scenario(BOTH_KINDS, drain),
