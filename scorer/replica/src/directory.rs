@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use proto_model::{
     CacheFillTracker, CacheLayout, Delta, Endpoint, Extras, FillSample, Holder, IngestorId,
     KeySpace, Learning, Lease, LeaseRenewal, LeaseTerm, LeasedPublisher, Medium, Publisher,
-    PublisherStatus, Source, SpaceAnnounced, Timestamp,
+    PublisherStatus, Source, SpaceAnnounced, Timestamp, Trust,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -101,6 +101,23 @@ impl KnownPublisher {
     #[inline]
     pub fn has_waiting_chunks(&self) -> bool {
         self.has_chunks && self.status.as_ref().is_some_and(|status| status.parked > 0)
+    }
+
+    /// Must precede the new status. After missed events, the GPU's blocks wait too.
+    fn log_waiting_chunks(&self, status: &PublisherStatus) {
+        if !self.has_chunks || status.cursor.trust != Trust::Exact {
+            return;
+        }
+
+        let publisher = &self.name;
+        match (self.has_waiting_chunks(), status.parked) {
+            (false, 1..) => tracing::warn!(
+                %publisher,
+                "chunks wait for a prefix that LMCache has not announced, so the trust is partial"
+            ),
+            (true, 0) => tracing::info!(%publisher, "no chunk waits any more"),
+            _ => {}
+        }
     }
 
     /// Chunks have hidden extras, and another size than the GPU's blocks. An old vLLM hides the extras
@@ -470,6 +487,7 @@ impl PublisherDirectory {
 
     fn set_status(&mut self, status: &PublisherStatus) {
         let known = self.entry(&status.publisher);
+        known.log_waiting_chunks(status);
         known.statuses_while_parked = match status.parked {
             0 => 0,
             _ => known.statuses_while_parked.saturating_add(1),
