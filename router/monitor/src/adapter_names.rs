@@ -8,6 +8,7 @@
 use common_engine::{EngineKind, ModelList};
 use quick_cache::sync::Cache;
 
+use crate::engines::SharedPoolState;
 use crate::{Engine, Engines};
 
 /// Trainers give each step's adapter a new name.
@@ -64,7 +65,7 @@ impl Engine {
         match self.kind() {
             Some(EngineKind::Sglang) => self.adapter_at_sglang(model),
             Some(EngineKind::Vllm) => self.adapter_at_vllm(model),
-            None if self.models().is_none() && self.is_known_adapter(model) => {
+            None if self.models().is_none() && self.shared.is_known_adapter(model) => {
                 (!self.answers()).then_some(AdapterAtEngine::Unknown)
             }
             _ => None,
@@ -97,8 +98,8 @@ impl Engine {
             Some(listed) if listed.id != model => AdapterAtEngine::Qualified(model.to_owned()),
             Some(_) => AdapterAtEngine::Qualified(qualified_name(&models, model)),
 
-            None if !self.is_known_adapter(model) => return None,
-            None if self.is_unloaded_adapter(model) => {
+            None if !self.shared.is_known_adapter(model) => return None,
+            None if self.shared.is_unloaded_adapter(model) => {
                 AdapterAtEngine::Unloaded(qualified_name(&models, model))
             }
             // SGLang loads an adapter again that it has evicted, and refuses one that it has never had.
@@ -106,15 +107,16 @@ impl Engine {
         };
         Some(adapter)
     }
+}
 
-    fn is_unloaded_adapter(&self, name: &str) -> bool {
-        self.shared.kept_adapters.borrow().is_loaded(name) == Some(false)
+impl SharedPoolState {
+    pub(crate) fn is_unloaded_adapter(&self, name: &str) -> bool {
+        self.kept_adapters.borrow().is_loaded(name) == Some(false)
     }
 
     fn is_known_adapter(&self, name: &str) -> bool {
-        let shared = &self.shared;
-        shared.listed_adapters.0.get(name).is_some()
-            || shared.kept_adapters.borrow().is_loaded(name).is_some()
+        self.listed_adapters.0.get(name).is_some()
+            || self.kept_adapters.borrow().is_loaded(name).is_some()
     }
 }
 

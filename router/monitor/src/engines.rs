@@ -164,10 +164,11 @@ impl Engines {
     }
 
     /// If the last engine that listed the model has lately left or been drained: whether it is a base
-    /// model.
+    /// model. An adapter that an operator has unloaded is not expected back.
     pub fn away(&self, model: &str) -> Option<bool> {
         let away = *self.away.lock().get(model)?;
-        if away.left_at.elapsed() >= AWAY_FOR {
+        let is_unloaded = !away.is_base && self.shared.is_unloaded_adapter(model);
+        if is_unloaded || away.left_at.elapsed() >= AWAY_FOR {
             return None;
         }
 

@@ -276,20 +276,42 @@ async fn adapter_that_a_trainer_has_just_loaded_at_sglang_answers() {
     assert_by_adapter(&gateway.ask(CHAT, "", SQL).await, "sql");
 }
 
-#[tokio::test]
-async fn unloaded_adapter_is_refused_and_stays_unloaded_at_sglang() {
-    let sglang = LoraEngine::start(EngineKind::Sglang).await;
-    let gateway = gateway_before(&[&sglang]).await;
+async fn unload_adapter(gateway: &TestGateway) {
     let unload = Action::UnloadAdapter {
         name: "sql".to_owned(),
     };
-    let (path, body) = unload.request(EngineKind::Sglang).unwrap();
-    let request = |_: &Engine| Ok(Request::post(path).body(body.to_string().into()).unwrap());
+    let request = |engine: &Engine| {
+        let (path, body) = unload.request(engine.kind().unwrap()).unwrap();
+        Ok(Request::post(path).body(body.to_string().into()).unwrap())
+    };
 
     let engines = &gateway.engines;
     let selection = engines.select("all", |_| true).unwrap();
     engines.administer(selection, request, PATIENCE).await;
     eventually(async || engines.listing("sql").is_empty()).await;
+}
+
+#[tokio::test]
+async fn unloaded_adapter_is_not_expected_back_with_an_engine_that_has_left() {
+    let staying = LoraEngine::start(EngineKind::Vllm).await;
+    let leaving = LoraEngine::start(EngineKind::Sglang).await;
+    let addresses = [staying.server.address, leaving.server.address];
+    let site = Site::start().await;
+    site.list(&addresses, &[]).await;
+    site.list(&addresses[..1], &[]).await;
+
+    unload_adapter(&site.gateway).await;
+    let refused = site.gateway.ask(CHAT, "", SQL).await;
+
+    assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
+}
+
+#[tokio::test]
+async fn unloaded_adapter_is_refused_and_stays_unloaded_at_sglang() {
+    let sglang = LoraEngine::start(EngineKind::Sglang).await;
+    let gateway = gateway_before(&[&sglang]).await;
+
+    unload_adapter(&gateway).await;
     let refused = gateway.ask(CHAT, "", SQL).await;
 
     assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
