@@ -210,8 +210,9 @@ pub(crate) fn missing_adapter(engine: &Engine) -> Option<Diagnosis> {
         subject: "LoRA adapters".to_owned(),
         seen: format!("{} lacks the adapter {failure}", engine.endpoint.name),
         expected: "the adapter at every engine of its base model".to_owned(),
-        advice: "check that the engine can read the adapter's path and allows loading at run time; to \
-                 replace other weights, run `kvatlas pool unload-adapter`, `load-adapter` and `reset`"
+        advice: "check that the engine can read the adapter's path and allows loading at run time. To \
+                 replace other weights, run `kvatlas pool pause`, `unload-adapter`, `load-adapter`, \
+                 `reset --offloaded` and `resume`"
             .to_owned(),
     })
 }
