@@ -10,6 +10,7 @@ import apart
 import causes
 import full_batch
 import litellm_proxy
+import lmcache_chats
 import pictures
 import quickstart
 import real_text
@@ -52,6 +53,7 @@ SCENARIOS = {
     **sglang_apart.SCENARIOS,
     **transfers.SCENARIOS,
     **recipes.SCENARIOS,
+    **lmcache_chats.SCENARIOS,
 }
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
