@@ -21,7 +21,7 @@ from processes import ask, call
 # Two whole blocks of vLLM, and a rest that is computed each time.
 PROMPT_TOKENS = 70
 REPLY_TOKENS = 6
-# The engines agree with Transformers to 0.0001. Other weights differ by 0.1 and more.
+# For each log probability. It allows for rounding, which differs between the engines and Transformers.
 TOLERANCE = 0.002
 CLIENTS_AT_ONCE = 4
 SECONDS_BETWEEN_REQUESTS = 0.1
