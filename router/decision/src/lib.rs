@@ -71,7 +71,7 @@ pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
 pub use request::{
     ApiKeyRequestLimit, ClientOrigin, KnownClient, REGIONS_HEADER, Requirements, RouteRequest,
-    Subset, SubsetEntry, TokenPrompt, adapter_ignored, allowed, reads_header,
+    Subset, SubsetEntry, TokenPrompt, allowed, reads_header, unread_adapter_refusal,
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{

@@ -32,7 +32,7 @@ pub fn model_away(model: &str) -> Refused {
 pub(crate) fn served_names_awaited(model: &str) -> Refused {
     let model = truncated(model);
     let message = format!(
-        "no engine lists the model `{model}`, but an SGLang has not told its served name at \
+        "no engine lists the model `{model}`, but an SGLang has not reported its served name at \
          /server_info yet: try again"
     );
     Refused::new(RefusedKind::NoEndpoint, message)

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 
-pub use engine_naming::adapter_ignored;
+pub use engine_naming::unread_adapter_refusal;
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};

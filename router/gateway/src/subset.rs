@@ -6,8 +6,8 @@ mod named_model;
 pub(crate) mod search;
 pub(crate) mod stored;
 
-use router_decision::{Subset, SubsetEntry, adapter_ignored, model_away, unknown_model};
-use router_monitor::{AdapterAtEngine, Engine, EngineId, PoolSnapshot};
+use router_decision::{Subset, SubsetEntry, model_away, unknown_model, unread_adapter_refusal};
+use router_monitor::{Engine, EngineId, PoolSnapshot};
 use router_openai::{Refused, RefusedKind, SteeringFields, names_model, truncated};
 use tokio::time::Instant;
 
@@ -47,31 +47,34 @@ impl Gateway {
         request: &EngineRequest,
         subset: Vec<EngineId>,
     ) -> Result<Vec<EngineId>, Refused> {
-        if names_model(request.path.path()) || !self.engines.has_seen_adapters() {
+        let path = request.path.path();
+        if names_model(path) || !self.engines.has_seen_adapters() {
             return Ok(subset);
         }
-        let Some(model) = unread_model(request).await else {
+        let model = unread_model(request).await;
+        let Some(model) = model.filter(|model| self.engines.is_known_adapter(model)) else {
             return Ok(subset);
         };
 
-        let ignores_adapter = |engine: &Engine| match engine.adapter_for(&model) {
-            Some(AdapterAtEngine::Qualified(name)) => name != model,
-            Some(AdapterAtEngine::Unloaded(_) | AdapterAtEngine::Unknown) => true,
-            Some(AdapterAtEngine::Plain(_)) | None => false,
-        };
+        let has_lora_path = has_lora_path(request).await;
         let snapshot = self.engines.current();
-        let (ignoring, others): (Vec<_>, Vec<_>) = snapshot
+        let mut engines = Vec::new();
+        let mut refusal = None;
+        for engine in snapshot
             .destinations()
             .filter(|engine| allows(&subset, engine))
-            .partition(|engine| ignores_adapter(engine));
+        {
+            match unread_adapter_refusal(engine, &model, path, has_lora_path) {
+                Some(refused) => refusal = Some(refused),
+                None => engines.push(engine.id),
+            }
+        }
 
-        if ignoring.is_empty() || has_lora_path(request).await {
-            return Ok(subset);
+        match refusal {
+            Some(refused) if engines.is_empty() => Err(refused),
+            Some(_) => Ok(engines),
+            None => Ok(subset),
         }
-        if others.is_empty() {
-            return Err(adapter_ignored(&model));
-        }
-        Ok(others.iter().map(|engine| engine.id).collect())
     }
 
     /// `subset` limits only the engines that answer. The decision knows which prefill engines have

@@ -5,6 +5,8 @@
 //! SGLang does not list counts as an adapter's only if another engine has listed it as one, or if an operator
 //! has loaded or unloaded it.
 
+use std::time::Duration;
+
 use common_engine::{EngineKind, ModelList};
 use quick_cache::sync::Cache;
 
@@ -13,6 +15,9 @@ use crate::{Engine, Engines};
 
 /// Trainers give each step's adapter a new name.
 const NAMES_MAX: usize = 4_096;
+
+/// Lists of models are read every 2 s.
+pub(crate) const LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// SGLang does not check the base model's name, and uses this one for a request that has none.
 const SGLANG_DEFAULT_MODEL: &str = "default";
@@ -52,6 +57,10 @@ impl Engines {
     pub fn has_seen_adapters(&self) -> bool {
         !self.shared.listed_adapters.0.is_empty()
     }
+
+    pub fn is_known_adapter(&self, model: &str) -> bool {
+        self.shared.known_adapter_in(model).is_some()
+    }
 }
 
 impl Engine {
@@ -65,7 +74,7 @@ impl Engine {
         match self.kind() {
             Some(EngineKind::Sglang) => self.adapter_at_sglang(model),
             Some(EngineKind::Vllm) => self.adapter_at_vllm(model),
-            None if self.models().is_none() && self.shared.is_known_adapter(model) => {
+            None if self.models().is_none() && self.shared.known_adapter_in(model).is_some() => {
                 (!self.answers()).then_some(AdapterAtEngine::Unknown)
             }
             _ => None,
@@ -93,30 +102,37 @@ impl Engine {
 
     fn adapter_at_sglang(&self, model: &str) -> Option<AdapterAtEngine> {
         let models = self.models().unwrap_or_default();
-        let adapter = match models.find(model) {
-            Some(listed) if listed.parent.is_none() => return None,
-            Some(listed) if listed.id != model => AdapterAtEngine::Qualified(model.to_owned()),
-            Some(_) => AdapterAtEngine::Qualified(qualified_name(&models, model)),
-
-            None if !self.shared.is_known_adapter(model) => return None,
-            None if self.shared.is_unloaded_adapter(model) => {
-                AdapterAtEngine::Unloaded(qualified_name(&models, model))
-            }
+        let listed = models.find(model);
+        let adapter = match listed {
+            Some(listed) => listed.parent.as_ref().map(|_| listed.id.as_str())?,
             // SGLang loads an adapter again that it has evicted, and refuses one that it has never had.
-            None => AdapterAtEngine::Qualified(qualified_name(&models, model)),
+            None => self.shared.known_adapter_in(model)?,
         };
-        Some(adapter)
+
+        let name = if adapter == model {
+            qualified_name(&models, adapter)
+        } else {
+            model.to_owned()
+        };
+
+        // A list can be older than the unload. If the adapter stays listed, somebody has loaded it again.
+        let unloaded_at = self.shared.kept_adapters.borrow().unloaded_at(adapter);
+        if unloaded_at.is_some_and(|at| listed.is_none() || at.elapsed() < LIST_AGE_MAX) {
+            Some(AdapterAtEngine::Unloaded(name))
+        } else {
+            Some(AdapterAtEngine::Qualified(name))
+        }
     }
 }
 
 impl SharedPoolState {
-    pub(crate) fn is_unloaded_adapter(&self, name: &str) -> bool {
-        self.kept_adapters.borrow().is_loaded(name) == Some(false)
-    }
-
-    fn is_known_adapter(&self, name: &str) -> bool {
-        self.listed_adapters.0.get(name).is_some()
-            || self.kept_adapters.borrow().is_loaded(name).is_some()
+    /// The adapter that `model` names in either form.
+    fn known_adapter_in<'m>(&self, model: &'m str) -> Option<&'m str> {
+        let is_known = |name: &&str| {
+            self.listed_adapters.0.get(*name).is_some() || self.kept_adapters.borrow().has(name)
+        };
+        let after_base = model.split_once(':').map(|(_base, adapter)| adapter);
+        [model].into_iter().chain(after_base).find(is_known)
     }
 }
 

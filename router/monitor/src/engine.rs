@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 pub use self::drain::DrainTimes;
 use self::models::ListedModels;
-pub use self::models::awaits_served_names;
+pub use self::models::is_unlisted_name_ambiguous;
 use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
 pub use self::responses::KeepPollingGuard;

@@ -167,7 +167,8 @@ impl Engines {
     /// model. An adapter that an operator has unloaded is not expected back.
     pub fn away(&self, model: &str) -> Option<bool> {
         let away = *self.away.lock().get(model)?;
-        let is_unloaded = !away.is_base && self.shared.is_unloaded_adapter(model);
+        let unloaded_at = self.shared.kept_adapters.borrow().unloaded_at(model);
+        let is_unloaded = !away.is_base && unloaded_at.is_some();
         if is_unloaded || away.left_at.elapsed() >= AWAY_FOR {
             return None;
         }

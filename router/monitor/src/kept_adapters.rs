@@ -13,10 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::commands::AdapterCommand;
 pub(crate) use self::loading::missing_adapter;
+use crate::adapter_names::LIST_AGE_MAX;
 use crate::{Engine, Engines};
 
 /// Beyond this, the oldest records go: first unloads, then unconfirmed loads.
@@ -48,6 +49,7 @@ pub(crate) struct KeptAdapters {
     entries: BTreeMap<(String, String), KeptAdapter>,
     /// Counts the changes at this picker.
     changes: u64,
+    last_unload_at: Option<Instant>,
 }
 
 struct KeptAdapter {
@@ -55,6 +57,7 @@ struct KeptAdapter {
     is_confirmed: bool,
     /// The number of its last change.
     change: u64,
+    changed_at: Instant,
 }
 
 impl Engines {
@@ -83,6 +86,13 @@ impl Engines {
         let mut examined = (0, 0);
         loop {
             sleep(WATCH_INTERVAL).await;
+
+            // An unload overrules the engines' lists for a while, and cached sets of engines must follow.
+            let last_unload_at = table.borrow().last_unload_at;
+            if last_unload_at.is_some_and(|at| at.elapsed() < 2 * LIST_AGE_MAX) {
+                self.shared.next_generation();
+            }
+
             let state = (self.generation(), table.borrow().changes);
             if std::mem::replace(&mut examined, state) == state {
                 continue;
@@ -101,17 +111,24 @@ impl Engines {
 }
 
 impl KeptAdapters {
-    /// Whether the last command for any base model has loaded the adapter. `None` if none has named it.
-    pub(crate) fn is_loaded(&self, name: &str) -> Option<bool> {
-        if self.entries.is_empty() {
+    /// Whether a command has loaded or unloaded the adapter.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.entries_of(name).next().is_some()
+    }
+
+    /// When this picker has learned of the adapter's unload. `None` if it is kept for some base model.
+    pub(crate) fn unloaded_at(&self, name: &str) -> Option<Instant> {
+        if self.entries_of(name).any(|kept| kept.record.path.is_some()) {
             return None;
         }
+        self.entries_of(name).map(|kept| kept.changed_at).max()
+    }
 
+    fn entries_of(&self, name: &str) -> impl Iterator<Item = &KeptAdapter> {
         let from_name = self.entries.range((name.to_owned(), String::new())..);
         from_name
-            .take_while(|((kept_name, _), _)| kept_name == name)
-            .map(|(_, kept)| kept.record.path.is_some())
-            .max()
+            .map(|(_, kept)| kept)
+            .take_while(move |kept| kept.record.name == name)
     }
 
     /// Records a command at this picker.
@@ -133,10 +150,14 @@ impl KeptAdapters {
         }
 
         self.changes += 1;
+        if record.path.is_none() {
+            self.last_unload_at = Some(Instant::now());
+        }
         let kept = KeptAdapter {
             record: Arc::new(record),
             is_confirmed,
             change: self.changes,
+            changed_at: Instant::now(),
         };
         self.entries.insert(key, kept);
 

@@ -44,7 +44,7 @@ pub use clusters::{
     AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain, LoopError,
     MeanLoad, Peer, PickerSideClusterLoad,
 };
-pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard, awaits_served_names};
+pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard, is_unlisted_name_ambiguous};
 pub use engines::{
     AdminCallResults, AdminCallTargets, EngineAdminCallResult, Engines, EnginesByHashKey,
     NoSuchEngine, PoolSnapshot, ScrapeStats,

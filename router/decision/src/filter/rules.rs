@@ -17,7 +17,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use router_monitor::{
     AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
-    awaits_served_names,
+    is_unlisted_name_ambiguous,
 };
 use router_openai::{Refused, RefusedKind};
 
@@ -185,7 +185,7 @@ fn keep_serving_model(
     if engines
         .iter()
         .all(|engine| engine.lists(model) != Some(true))
-        && awaits_served_names(engines)
+        && is_unlisted_name_ambiguous(engines)
     {
         return Err(served_names_awaited(model));
     }

@@ -220,7 +220,7 @@ impl TrackedRequest {
             Effect::FailAttempt(status) => self.fail_attempt(status),
             Effect::CheckEngine => self.engine.check_soon(),
             Effect::AcceptRank => self.engine.rank_accepted(),
-            Effect::RefuseUnprovenRank => self.engine.rank_may_be_refused(self.summary.arrived),
+            Effect::RankMayBeRefused => self.engine.rank_may_be_refused(self.summary.arrived),
 
             Effect::NoteResponse => self.with_pending_prefix(PendingPrefix::note_response),
             Effect::NoteFirstToken => self.note_first_token(),

@@ -79,7 +79,7 @@ pub(super) enum Effect<'a> {
     CheckEngine,
     AcceptRank,
     /// Notes a refusal of the rank. An engine that is known to take ranks is only asked for its ranks.
-    RefuseUnprovenRank,
+    RankMayBeRefused,
 
     NoteResponse,
     NoteFirstToken,
@@ -178,7 +178,7 @@ impl Machine {
             RequestEvent::Failed(kind) => emit(Effect::NoteFailure(kind)),
 
             RequestEvent::ModelMayBeMissing => emit(Effect::CheckEngine),
-            RequestEvent::RankMayBeRefused if self.names_rank => emit(Effect::RefuseUnprovenRank),
+            RequestEvent::RankMayBeRefused if self.names_rank => emit(Effect::RankMayBeRefused),
             RequestEvent::RankMayBeRefused => {}
             RequestEvent::PromptComputed => self.prompt_computed(emit),
             RequestEvent::PrefixAssumed => {

@@ -10,8 +10,29 @@ use router_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
 use super::{ParsedRequest, RouteRequest};
 use crate::refusals::{model_away, unknown_model};
 
-/// Beside chats, completions and messages, SGLang 1.0.1 applies adapters on these routes.
-const SGLANG_ADAPTER_PATHS: [&str; 3] = ["/embeddings", "/v2/embed", "/score"];
+/// The routes on which SGLang 1.0.1 takes the adapter from the model's name, as the ends of their paths.
+const NAME_PATHS: [&str; 7] = [
+    "/completions",
+    "/messages",
+    "/embeddings",
+    "/v2/embed",
+    "/score",
+    "/decisions",
+    "/invocations",
+];
+
+/// The same for the field `lora_path`.
+const FIELD_PATHS: [&str; 6] = [
+    "/completions",
+    "/embeddings",
+    "/encode",
+    "/invocations",
+    "/vertex_generate",
+    "/generate",
+];
+
+/// The routes on which SGLang refuses a base model that it does not list.
+const CHECKING_PATHS: [&str; 2] = ["/responses", "/v2/embed"];
 
 /// What a request's route and front end allow. The default changes no name, and excludes no engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -28,7 +49,7 @@ pub(crate) struct EngineNaming {
 enum SglangAdapterChoice {
     /// The model's name does not matter. The body has `lora_path`, or the request computes nothing.
     #[default]
-    Settled,
+    NameIrrelevant,
     ByModelName,
     /// The base model always answers.
     Never,
@@ -49,28 +70,24 @@ impl EngineNaming {
             return Self::default();
         }
 
-        let ends_with =
-            |last: &str| parsed.path == ApiPath::Named && plain_path(&route.path).ends_with(last);
-        let reads_name = matches!(
-            parsed.path,
-            ApiPath::Chat | ApiPath::Completion | ApiPath::Messages
-        ) || SGLANG_ADAPTER_PATHS.into_iter().any(ends_with);
-        let has_lora_path = parsed.adapter().is_some()
-            && !matches!(parsed.path, ApiPath::Messages | ApiPath::Responses);
-
-        let sglang = if has_lora_path || parsed.computes_nothing(&route.path) {
-            SglangAdapterChoice::Settled
-        } else if reads_name {
-            SglangAdapterChoice::ByModelName
-        } else {
-            SglangAdapterChoice::Never
+        // A proxy that sends no path forwards the client's own body, which has shown its API.
+        let can_rename = !route.path.is_empty();
+        let path = match parsed.path {
+            _ if can_rename => plain_path(&route.path),
+            ApiPath::Responses => "/responses".into(),
+            ApiPath::Messages => "/messages".into(),
+            _ => "/completions".into(),
         };
 
+        let sglang = if parsed.computes_nothing(&route.path) {
+            SglangAdapterChoice::NameIrrelevant
+        } else {
+            SglangAdapterChoice::on_path(&path, parsed.adapter().is_some())
+        };
         Self {
             sglang,
-            is_name_checked: parsed.path == ApiPath::Responses || ends_with("/v2/embed"),
-            // A proxy that sends no path forwards the client's own body.
-            can_rename: !route.path.is_empty(),
+            is_name_checked: ends_with_any(&path, &CHECKING_PATHS),
+            can_rename,
         }
     }
 
@@ -83,7 +100,8 @@ impl EngineNaming {
 
         match engine.adapter_for(model) {
             Some(adapter) => self.name_of(adapter).filter(|name| name != model),
-            None if self.is_name_checked => engine.weights_path_for(model),
+            // SGLang reads what follows a colon as an adapter, unless the name is the one that it lists.
+            None if self.is_name_checked || model.contains(':') => engine.weights_path_for(model),
             None => None,
         }
     }
@@ -92,7 +110,7 @@ impl EngineNaming {
         let adapter = engine.adapter_for(model)?;
 
         match (&adapter, self.sglang) {
-            (AdapterAtEngine::Plain(_), _) | (_, SglangAdapterChoice::Settled) => {}
+            (AdapterAtEngine::Plain(_), _) | (_, SglangAdapterChoice::NameIrrelevant) => {}
             (AdapterAtEngine::Unknown, _) => return Some(AdapterObstacle::UnknownEngine),
             (AdapterAtEngine::Unloaded(_), _) => return Some(AdapterObstacle::Unloaded),
             (_, SglangAdapterChoice::Never) => return Some(AdapterObstacle::IgnoredOnRoute),
@@ -115,31 +133,54 @@ impl EngineNaming {
     }
 }
 
-impl AdapterObstacle {
-    /// For a request that no other engine can serve.
-    pub(crate) fn refusal(self, adapter: &str) -> Refused {
-        match self {
-            Self::IgnoredOnRoute => adapter_ignored(adapter),
-            Self::FixedBody => {
-                let adapter = truncated(adapter);
-                let message = format!(
-                    "the engines know the adapter `{adapter}` by another name, and this proxy cannot \
-                     change the body: name it BASE:ADAPTER for SGLang, and ADAPTER for vLLM"
-                );
-                Refused::new(RefusedKind::BadRequest, message)
-            }
-            Self::Unloaded => unknown_model(adapter),
-            Self::UnknownEngine => model_away(adapter),
+impl SglangAdapterChoice {
+    fn on_path(path: &str, has_lora_path: bool) -> Self {
+        let reads_field = ends_with_any(path, &FIELD_PATHS) && path != "/api/generate";
+        if has_lora_path && (reads_field || path == "/classify") {
+            Self::NameIrrelevant
+        } else if ends_with_any(path, &NAME_PATHS) {
+            Self::ByModelName
+        } else {
+            Self::Never
         }
     }
 }
 
+impl AdapterObstacle {
+    /// For a request that no other engine can serve.
+    pub(crate) fn refusal(self, adapter: &str) -> Refused {
+        let shown = truncated(adapter);
+        let message = match self {
+            Self::Unloaded => return unknown_model(adapter),
+            Self::UnknownEngine => return model_away(adapter),
+            Self::IgnoredOnRoute => format!(
+                "on this route, SGLang would answer with the base model instead of the adapter \
+                 `{shown}`: use /v1/chat/completions or /v1/completions"
+            ),
+            Self::FixedBody => format!(
+                "the engines need another name instead of the adapter `{shown}`, and this request's \
+                 body cannot be changed: use BASE:ADAPTER for SGLang, and ADAPTER for vLLM"
+            ),
+        };
+        Refused::new(RefusedKind::BadRequest, message)
+    }
+}
+
+/// Why `engine` cannot serve a request for `model` whose body no decision reads, and so none can change.
 #[must_use]
-pub fn adapter_ignored(adapter: &str) -> Refused {
-    let adapter = truncated(adapter);
-    let message = format!(
-        "on this route, SGLang would answer with the base model instead of the adapter `{adapter}`: \
-         use /v1/chat/completions or /v1/completions"
-    );
-    Refused::new(RefusedKind::BadRequest, message)
+pub fn unread_adapter_refusal(
+    engine: &Engine,
+    model: &str,
+    path: &str,
+    has_lora_path: bool,
+) -> Option<Refused> {
+    let naming = EngineNaming {
+        sglang: SglangAdapterChoice::on_path(&plain_path(path), has_lora_path),
+        ..EngineNaming::default()
+    };
+    Some(naming.obstacle_at(engine, model)?.refusal(model))
+}
+
+fn ends_with_any(path: &str, ends: &[&str]) -> bool {
+    ends.iter().any(|end| path.ends_with(end))
 }

@@ -139,3 +139,20 @@ async fn adapter_that_is_unloaded_while_its_request_is_scored_is_refused() {
 
     assert_eq!(routed.err().unwrap().kind, RefusedKind::UnknownModel);
 }
+
+#[tokio::test(start_paused = true)]
+async fn another_pickers_unload_overrules_sglangs_list_until_that_is_newer() {
+    let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG[..1]), &[]);
+    list_adapter(&picker, &SGLANG[..1], "sglang");
+
+    picker.engines.take_adapter_record(AdapterCommandRecord {
+        name: "sql".to_owned(),
+        ..AdapterCommandRecord::default()
+    });
+    let at_once = picker.route(post(CHAT, SQL)).await;
+    sleep(Duration::from_secs(4)).await;
+    let still_listed = picker.route(post(CHAT, SQL)).await;
+
+    assert_eq!(at_once.err().unwrap().kind, RefusedKind::UnknownModel);
+    assert_eq!(still_listed.unwrap().engine_model.unwrap(), "q:sql");
+}

@@ -225,6 +225,14 @@ async fn adapter_requests_avoid_sglang_on_routes_where_it_would_use_the_base_mod
         assert!(refused.starts_with("HTTP/1.1 400"), "{refused}");
         assert!(refused.contains("instead of the adapter `sql`"));
     }
+    for (route, body) in [
+        ("POST /v1/responses", r#"{"model":"q:sql"}"#),
+        ("POST /v1/audio/transcriptions", r#"{"model":"q:sql"}"#),
+        ("POST /v1/rerank", r#"{"model":"sql","lora_path":"sql"}"#),
+    ] {
+        let refused = only_sglang.ask(route, "", body).await;
+        assert!(refused.starts_with("HTTP/1.1 400"), "{route}: {refused}");
+    }
     assert_eq!(sglang.requests(), 0);
 }
 
@@ -312,9 +320,11 @@ async fn unloaded_adapter_is_refused_and_stays_unloaded_at_sglang() {
     let gateway = gateway_before(&[&sglang]).await;
 
     unload_adapter(&gateway).await;
-    let refused = gateway.ask(CHAT, "", SQL).await;
 
-    assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
+    for body in [SQL, r#"{"model":"q:sql"}"#] {
+        let refused = gateway.ask(CHAT, "", body).await;
+        assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
+    }
     assert!(!sglang.state.has_adapter.load(Relaxed));
 }
 

@@ -22,16 +22,16 @@ const COMMON_NAME_AWAITED_FOR: Duration = Duration::from_secs(15);
 pub(crate) struct ListedModels {
     /// As the engine wrote it.
     list: Option<Arc<ModelList>>,
-    /// This run of the engine has told its served name, or that it has none to tell.
-    has_told_name: bool,
-    /// Since then the engine lists a model without having told that name.
+    /// This run of the engine has reported its served name, or that it has none.
+    has_reported_name: bool,
+    /// Since then the engine lists a model without having reported that name.
     name_awaited_since: Option<Instant>,
 }
 
 impl ObservedEngineProcess {
     /// The next process at the engine's address may have another model. Until it lists one, the known list holds.
     pub(crate) fn forget_served_name(&mut self) {
-        self.listed.has_told_name = false;
+        self.listed.has_reported_name = false;
         if let Some(identity) = &mut self.identity {
             identity.served_name = None;
         }
@@ -57,7 +57,7 @@ impl Engine {
         }
 
         let listed = &mut process.listed;
-        if !listed.has_told_name && listed.name_awaited_since.is_none() {
+        if !listed.has_reported_name && listed.name_awaited_since.is_none() {
             listed.name_awaited_since = Some(Instant::now());
             self.shared.next_generation();
         }
@@ -66,7 +66,7 @@ impl Engine {
 
     /// The identity in `process` has all that this run of the engine tells of its served name.
     pub(crate) fn take_served_name(&self, process: &mut ObservedEngineProcess) {
-        process.listed.has_told_name = true;
+        process.listed.has_reported_name = true;
         self.update_models(process);
 
         if process.listed.name_awaited_since.take().is_some() {
@@ -154,7 +154,7 @@ impl Engine {
 
 /// Whether a name that none of `engines` lists may turn out to be that of only some of them.
 #[must_use]
-pub fn awaits_served_names(engines: &[&Arc<Engine>]) -> bool {
+pub fn is_unlisted_name_ambiguous(engines: &[&Arc<Engine>]) -> bool {
     if !engines.iter().any(|engine| engine.awaits_served_name()) {
         return false;
     }

@@ -16,7 +16,7 @@ use crate::kept_adapters::AdapterCommand;
 use crate::{Engine, Engines};
 
 const NAME_AWAITED: &str =
-    "not sent: the engine has not told its served name at /server_info yet: try again";
+    "not sent: the engine has not reported its served name at /server_info yet: try again";
 
 /// The outcomes at all engines, sorted by address.
 #[derive(Debug, Serialize, Deserialize)]

@@ -147,6 +147,7 @@ fn write(pool: &Engines, records: impl IntoIterator<Item = AdapterCommandRecord>
         pool.shared
             .kept_adapters
             .send_modify(|table| table.write(record));
+        pool.shared.next_generation();
     }
 }
 

@@ -313,12 +313,12 @@ impl Engine {
             .map(|answer| answer.identity)
             .or_else(|| process.identity.clone())
             .unwrap_or(known);
-        let has_told_name = is_complete || identity.served_name.is_some();
+        let has_reported_name = is_complete || identity.served_name.is_some();
         if process.identity.as_ref() != Some(&identity) {
             process.identity = Some(identity);
             self.shared.description_changed();
         }
-        if has_told_name {
+        if has_reported_name {
             self.take_served_name(&mut process);
         }
     }

@@ -133,7 +133,8 @@ impl Engine {
         }
     }
 
-    /// Takes their number for that of all ranks, if it may. `None` for an engine that cannot be elastic.
+    /// Counts the ranks with KV events. If all ranks have had events, that count is also the present number of
+    /// ranks, and is stored as such. `None` for an engine that cannot be elastic.
     fn count_publishing_ranks(&self) -> Option<u32> {
         let mut process = self.process.lock();
         let is_vllm = |identity: &&EngineIdentity| identity.kind == EngineKind::Vllm;

@@ -100,7 +100,7 @@ fn a_request_keeps_its_rank_only_at_the_first_choice() {
         let mut machine = Machine::new(first.id, false, true);
         assert_eq!(effects(&mut machine, event), expected, "row {row}");
 
-        let on_refusal = if names_rank { "RefuseUnprovenRank" } else { "" };
+        let on_refusal = if names_rank { "RankMayBeRefused" } else { "" };
         assert_eq!(
             effects(&mut machine, RankMayBeRefused),
             on_refusal,
