@@ -363,11 +363,12 @@ impl<'a> ParsedRequest<'a> {
         (self.model.renamed && !named.is_empty()).then_some(named)
     }
 
-    /// The body with the engine's name for the target model, and with the field `priority`. `None` if that
-    /// changes nothing.
+    /// The body with the engine's name for the target model, and with the fields `lora_path` and `priority`.
+    /// `None` if that changes nothing.
     pub(crate) fn rewritten(
         &self,
         engine_model: Option<&str>,
+        lora_path: Option<&str>,
         priority: Option<i64>,
     ) -> Option<RewrittenBody> {
         let body = self.body.as_ref()?;
@@ -376,6 +377,9 @@ impl<'a> ParsedRequest<'a> {
         let target = self.model.renamed.then_some(self.model.target.as_str());
         if let Some(model) = engine_model.or(target) {
             members.push(("model", model.into()));
+        }
+        if let Some(adapter) = lora_path {
+            members.push(("lora_path", adapter.into()));
         }
         if let Some(priority) = priority {
             members.push(("priority", priority.into()));

@@ -256,6 +256,9 @@ impl From<Refused> for Failure {
             RefusedKind::BadRequest => {
                 return Self::of_field(FailureKind::InvalidArgument, "input", refused.message);
             }
+            RefusedKind::UnknownModel => {
+                return Self::of_field(FailureKind::NotFound, "model", refused.message);
+            }
             RefusedKind::Saturated | RefusedKind::TtftObjective => {
                 let busy = Self::new(FailureKind::Busy, refused.message);
                 return busy.with_retry_after(RETRY_AFTER);

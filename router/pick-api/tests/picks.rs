@@ -13,7 +13,7 @@ use router_decision::{Decider, PickerSettings, Scorers};
 use router_discovery::{
     Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
 };
-use router_monitor::{Engines, MonitorSettings};
+use router_monitor::{AdapterCommandRecord, Engines, MonitorSettings};
 use router_pick_api::{PICK_CHOICES, PickHandler, PickRights};
 use tokio::time::sleep;
 
@@ -159,6 +159,17 @@ async fn pick_names_an_adapter_as_its_engine_takes_it() {
             assert_eq!(world.pick(request).await.model, expected);
         }
     }
+
+    world.engines.take_adapter_record(AdapterCommandRecord {
+        name: "sql".to_owned(),
+        ..AdapterCommandRecord::default()
+    });
+    let unloaded = v1::PickRequest {
+        model: "sql".to_owned(),
+        ..among(&ENGINES[1..2])
+    };
+    let failure = world.picks.pick(unloaded, WRITER).await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::NotFound);
 }
 
 fn among(candidates: &[&str]) -> v1::PickRequest {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use common_engine::EngineKind;
-use router_monitor::Engine;
+use router_monitor::{AdapterAtEngine, Engine};
 use router_openai::{ApiPath, steering_in};
 
 use crate::admit::AdmittedRequest;
@@ -16,6 +16,7 @@ const KV_SOURCE_HEADERS: [&str; 2] = [PREFILL_HEADER, "x-encoder-hosts-ports"];
 pub(super) struct EngineRequestRules {
     passes_priority: bool,
     trusts_clients: bool,
+    is_behind_envoy: bool,
 }
 
 /// The fields are those of [`Routed`](crate::Routed).
@@ -31,6 +32,7 @@ impl EngineRequestRules {
         Self {
             passes_priority: settings.pass_priority,
             trusts_clients: settings.trust_clients,
+            is_behind_envoy: settings.is_behind_envoy,
         }
     }
 
@@ -43,7 +45,13 @@ impl EngineRequestRules {
         let engine = choice.decode.engine();
         let engine_model = request.requirements.model_at(engine);
         let priority = self.priority_field(request, engine);
-        let body = request.parsed.rewritten(engine_model.as_deref(), priority);
+        let sent_model = engine_model.as_deref().unwrap_or_else(|| request.model());
+        let lora_path = self
+            .needs_lora_path(request, eligible, engine, sent_model)
+            .then_some(sent_model);
+        let body = request
+            .parsed
+            .rewritten(engine_model.as_deref(), lora_path, priority);
 
         let mut remove_headers = Vec::new();
         if body.as_ref().is_some_and(|body| body.was_decoded) {
@@ -63,6 +71,38 @@ impl EngineRequestRules {
             set_headers: self.set_headers(request, choice),
             remove_headers,
         }
+    }
+
+    /// When its fallbacks are used up, Envoy sends the body to any engine that it knows. SGLang would answer a
+    /// vLLM's body with the base model, unless `lora_path` names the adapter too. vLLM ignores that field.
+    fn needs_lora_path(
+        &self,
+        request: &AdmittedRequest<'_>,
+        eligible: &EligibleEngines,
+        engine: &Engine,
+        sent_model: &str,
+    ) -> bool {
+        let parsed = &request.parsed;
+        let is_adapter_at_vllm = self.is_behind_envoy
+            && eligible.adapter.is_some()
+            && parsed.adapter().is_none()
+            && matches!(parsed.path, ApiPath::Chat | ApiPath::Completion)
+            && engine.kind() == Some(EngineKind::Vllm);
+        if !is_adapter_at_vllm {
+            return false;
+        }
+
+        let others = if eligible.is_large_pool {
+            &eligible.decode
+        } else {
+            &eligible.snapshot.engines
+        };
+        others.iter().any(|other| {
+            matches!(
+                other.adapter_for(sent_model),
+                Some(AdapterAtEngine::Qualified(_))
+            )
+        })
     }
 
     fn set_headers(

@@ -72,6 +72,29 @@ async fn adapter_request_gets_all_its_fallbacks_of_the_first_engines_kind() {
 }
 
 #[tokio::test]
+async fn adapter_request_for_vllm_has_sglangs_field_only_if_envoy_may_fall_back_on_sglang() {
+    for (other_kind, expected) in [("sglang", Value::from("sql")), ("vllm", Value::Null)] {
+        let settings = PickerSettings {
+            is_behind_envoy: true,
+            ..PickerSettings::default()
+        };
+        let picker = Picker::with(pool(Strategy::LoadOnly, &VLLM[..2]), &[], settings);
+        list_adapter(&picker, &VLLM[..1], "vllm");
+        picker.lists(
+            VLLM[1],
+            &format!(r#"{{"id": "q", "owned_by": "{other_kind}"}}"#),
+        );
+
+        let routed = picker.route(post(CHAT, SQL)).await.unwrap();
+
+        let body = routed.body.as_deref().unwrap_or(SQL.as_bytes());
+        let sent: Value = serde_json::from_slice(body).unwrap();
+        assert_eq!(sent["model"], "sql");
+        assert_eq!(sent["lora_path"], expected);
+    }
+}
+
+#[tokio::test]
 async fn adapter_request_avoids_sglang_behind_a_proxy_that_keeps_the_body() {
     let picker = mixed_pool();
 

@@ -36,6 +36,10 @@ const LMCACHE: &str = "chunks in LMCache. `pause` and `reset --offloaded` empty 
     LMCache's disk and remote backends while all engines that use them are paused. With \
     LMCacheConnectorV1, also restart the engines";
 
+const LMCACHE_ADAPTERS: &str = "chunks in LMCache, whose keys name no adapter. Requests for the adapter \
+    may be answered from the base model's chunks, and the other way round. Send a different \
+    `cache_salt` for each adapter and version";
+
 const UNKNOWN_TIERS: &str = "cannot read the index, so the engines' offload tiers are unknown. Engines may \
     answer from the old weights' blocks in a storage tier or in LMCache. Empty such a tier while all \
     engines that use it are paused";
@@ -145,8 +149,9 @@ pub(super) fn notes(
             let holders = succeeded.names(|engine| engine.has_stored_adapter(name));
             if !holders.is_empty() {
                 notes.push(REPLACED_ADAPTER.to_owned());
-                notes.extend(succeeded.tiers_that_stay());
+                notes.extend(succeeded.note(IndexedEngine::has_storage, STORAGE_TIER));
             }
+            notes.extend(succeeded.note(|engine| engine.has_chunks, LMCACHE_ADAPTERS));
         }
         Action::LoadWeights { .. } if index.is_none() && !succeeded.outcomes.is_empty() => {
             notes.push(UNKNOWN_TIERS.to_owned());
@@ -295,7 +300,18 @@ mod tests {
                 |tier: Option<&str>| Vec::from_iter(tier.map(|it| format!("a has {it}")));
 
             assert_eq!(said(load_weights()), of_engine(stays), "{indexed}");
-            assert_eq!(said(load_adapter())[1..], of_engine(stays), "{indexed}");
+            let for_adapter = stays.map(|tier| {
+                if tier == LMCACHE {
+                    LMCACHE_ADAPTERS
+                } else {
+                    tier
+                }
+            });
+            assert_eq!(
+                said(load_adapter())[1..],
+                of_engine(for_adapter),
+                "{indexed}"
+            );
 
             let shared = of_engine(is_shared.then_some(SHARED_TIER));
             assert_eq!(said(Action::Pause), shared, "{indexed}");
