@@ -35,27 +35,31 @@ pub enum AdapterAtEngine {
     Unknown,
 }
 
-/// The names that engines have lately listed as adapters.
-pub(crate) struct ListedAdapterNames(Cache<String, ()>);
+/// The names that engines have lately listed as adapters, or were asked to load.
+pub(crate) struct SeenAdapterNames(Cache<String, ()>);
 
-impl Default for ListedAdapterNames {
+impl Default for SeenAdapterNames {
     fn default() -> Self {
         Self(Cache::new(NAMES_MAX))
     }
 }
 
-impl ListedAdapterNames {
+impl SeenAdapterNames {
     pub(crate) fn add_from(&self, models: &ModelList) {
         for adapter in models.iter().filter(|model| model.parent.is_some()) {
-            self.0.insert(adapter.id.clone(), ());
+            self.add(&adapter.id);
         }
+    }
+
+    pub(crate) fn add(&self, name: &str) {
+        self.0.insert(name.to_owned(), ());
     }
 }
 
 impl Engines {
-    /// Whether any engine or peer has ever listed an adapter.
+    /// Whether any adapter has been listed or loaded.
     pub fn has_seen_adapters(&self) -> bool {
-        !self.shared.listed_adapters.0.is_empty()
+        !self.shared.seen_adapters.0.is_empty()
     }
 
     pub fn is_known_adapter(&self, model: &str) -> bool {
@@ -129,7 +133,7 @@ impl SharedPoolState {
     /// The adapter that `model` names in either form.
     fn known_adapter_in<'m>(&self, model: &'m str) -> Option<&'m str> {
         let is_known = |name: &&str| {
-            self.listed_adapters.0.get(*name).is_some() || self.kept_adapters.borrow().has(name)
+            self.seen_adapters.0.get(*name).is_some() || self.kept_adapters.borrow().has(name)
         };
         let after_base = model.split_once(':').map(|(_base, adapter)| adapter);
         [model].into_iter().chain(after_base).find(is_known)

@@ -200,6 +200,9 @@ fn keep_serving_model(
     } else if monitor.away(model) == Some(true) {
         // Some kinds of engine would answer with another model.
         return Err(model_away(model));
+    } else if let Some((base, _adapter)) = model.split_once(':') {
+        // SGLang ignores the base model's name, and another model may have an adapter of this name.
+        keep_best(engines, |engine| !engine.lists_as_base(base));
     }
     Ok(())
 }

@@ -179,3 +179,18 @@ async fn another_pickers_unload_overrules_sglangs_list_until_that_is_newer() {
     assert_eq!(at_once.err().unwrap().kind, RefusedKind::UnknownModel);
     assert_eq!(still_listed.unwrap().engine_model.unwrap(), "q:sql");
 }
+
+#[tokio::test]
+async fn adapter_of_one_base_model_does_not_answer_for_another() {
+    let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG), &[]);
+    picker.lists(SGLANG[0], r#"{"id": "other", "owned_by": "sglang"}"#);
+    list_adapter(&picker, &SGLANG[1..], "sglang");
+    for address in SGLANG {
+        picker.engine(address).identified(Default::default());
+    }
+
+    for number in 0..20 {
+        let chat = format!(r#"{{"model":"other:sql","prompt":"{number}"}}"#);
+        assert_eq!(picker.first(post(CHAT, &chat)).await, SGLANG[0]);
+    }
+}

@@ -71,6 +71,9 @@ impl LoraState {
         if asked.head.starts_with("GET") {
             return Some(self.describe(path));
         }
+        if asked.body.contains("/missing") {
+            return Some((400, json!({"success": false})));
+        }
         if path.ends_with("_lora_adapter") {
             self.has_adapter.store(!path.contains("unload"), Relaxed);
             return Some((200, json!({})));
@@ -117,7 +120,8 @@ impl LoraState {
             self.has_adapter.store(true, Relaxed);
             return Some("adapter");
         }
-        Some("base")
+        let names_other_adapter = reads_name && model.contains(':');
+        (!names_other_adapter).then_some("base")
     }
 }
 
@@ -282,6 +286,28 @@ async fn adapter_that_a_trainer_has_just_loaded_at_sglang_answers() {
     sglang.state.has_adapter.store(true, Relaxed);
 
     assert_by_adapter(&gateway.ask(CHAT, "", SQL).await, "sql");
+}
+
+#[tokio::test]
+async fn adapter_whose_load_has_failed_does_not_get_the_base_model() {
+    let sglang = LoraEngine::start(EngineKind::Sglang).await;
+    let gateway = gateway_before(&[&sglang]).await;
+    let load = json!({"lora_name": "broken", "lora_path": "/missing"}).to_string();
+    let request = |_: &Engine| {
+        Ok(Request::post("/load_lora_adapter")
+            .body(load.clone().into())
+            .unwrap())
+    };
+    let selection = gateway.engines.select("all", |_| true).unwrap();
+    let outcomes = gateway
+        .engines
+        .administer(selection, request, PATIENCE)
+        .await;
+    assert!(!outcomes.is_ok());
+
+    let refused = gateway.ask(CHAT, "", r#"{"model":"broken"}"#).await;
+
+    assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
 }
 
 async fn unload_adapter(gateway: &TestGateway) {

@@ -88,7 +88,7 @@ impl Engine {
         let models = renamed().unwrap_or_else(|| Arc::clone(list));
 
         if self.models().as_ref() != Some(&models) {
-            self.shared.listed_adapters.add_from(&models);
+            self.shared.seen_adapters.add_from(&models);
             self.models.store(Some(models));
             self.update_weights(process);
             self.shared.description_changed();

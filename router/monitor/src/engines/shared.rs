@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::MonitorSettings;
-use crate::adapter_names::ListedAdapterNames;
+use crate::adapter_names::SeenAdapterNames;
 use crate::clusters::LoopEvidence;
 use crate::health::PoolHealthBaseline;
 use crate::kept_adapters::KeptAdapters;
@@ -41,7 +41,7 @@ pub(crate) struct SharedPoolState {
     /// Wakes all waiters when a scrape has ended, or the generation has moved.
     pub(crate) changes: Notify,
     pub(crate) wake_rounds: watch::Sender<WakePollRoundCounters>,
-    pub(crate) listed_adapters: ListedAdapterNames,
+    pub(crate) seen_adapters: SeenAdapterNames,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: PathHealth,
