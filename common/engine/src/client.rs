@@ -15,7 +15,7 @@ use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
-use crate::{EngineLocation, IdleConnections, send_or_reconnect};
+use crate::{EngineLocation, EngineStream, IdleConnections, UserTimeout, send_or_reconnect};
 
 /// The read buffer. It bounds the response head and each chunk of the body. A kept connection keeps its
 /// buffer, and a picker has two or three connections to each engine.
@@ -121,6 +121,7 @@ pub struct EngineClient {
     headers: Vec<(HeaderName, HeaderValue)>,
     get_bytes_max: usize,
     shorten: Option<Shorten>,
+    user_timeout: UserTimeout,
     idle: Arc<IdleConnections<Connection>>,
 }
 
@@ -133,6 +134,7 @@ impl EngineClient {
             headers: Vec::new(),
             get_bytes_max: GET_BYTES_MAX,
             shorten: None,
+            user_timeout: UserTimeout::default(),
             idle: Arc::new(IdleConnections::new(IDLE_TIMEOUT, IDLE_CONNECTIONS_MAX)),
         }
     }
@@ -150,6 +152,12 @@ impl EngineClient {
     #[must_use]
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
+        self
+    }
+
+    #[must_use]
+    pub fn with_user_timeout(mut self, user_timeout: UserTimeout) -> Self {
+        self.user_timeout = user_timeout;
         self
     }
 
@@ -282,12 +290,13 @@ impl EngineClient {
         Ok(answer)
     }
 
+    /// Opens a connection like this client's own, for a caller that speaks HTTP itself.
+    pub async fn open_stream(&self) -> io::Result<EngineStream> {
+        self.location.connect(self.user_timeout).await
+    }
+
     async fn connect(&self) -> Result<Connection, EngineCallError> {
-        let stream = self
-            .location
-            .connect()
-            .await
-            .map_err(EngineCallError::Connect)?;
+        let stream = self.open_stream().await.map_err(EngineCallError::Connect)?;
         let (requests, connection) = http1::Builder::new()
             .max_buf_size(BUFFER_BYTES)
             .handshake(TokioIo::new(stream))

@@ -9,7 +9,7 @@ use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use crate::tcp::connect_tcp;
+use crate::tcp::{UserTimeout, connect_tcp};
 
 pub(crate) type Transport = Either<TcpStream, DuplexStream>;
 
@@ -25,9 +25,12 @@ pub fn connect_in_memory(connect: impl Fn(SocketAddr) -> Connecting + 'static) {
     CONNECT.set(Some(Box::new(connect)));
 }
 
-pub(crate) async fn connect_transport(address: SocketAddr) -> io::Result<Transport> {
+pub(crate) async fn connect_transport(
+    address: SocketAddr,
+    user_timeout: UserTimeout,
+) -> io::Result<Transport> {
     match CONNECT.with_borrow(|connect| connect.as_ref().map(|connect| connect(address))) {
         Some(connecting) => connecting.await.map(Either::Right),
-        None => connect_tcp(address).await.map(Either::Left),
+        None => connect_tcp(address, user_timeout).await.map(Either::Left),
     }
 }

@@ -41,5 +41,6 @@ pub use location::{BaseUrl, EngineLocation, EngineScheme, EngineStream};
 pub use model_list::{ModelList, ServedModel};
 pub use rank_header::{EngineRelease, RankHeaderApiGroup, RankHeaderMinVersions};
 pub use revision::{EngineRevision, WeightsMatch, WeightsRevision};
+pub use tcp::{DEFAULT_RESPONSE_PATIENCE, UserTimeout};
 pub use tls::is_server_name;
 pub use tls_failure::{TlsFailure, TlsFailureKind};

@@ -19,7 +19,7 @@ use common_server::config::host_port;
 use crate::in_memory::{Transport, connect_transport};
 #[cfg(not(feature = "in-memory"))]
 use crate::tcp::connect_tcp as connect_transport;
-use crate::{TlsFailure, tls};
+use crate::{TlsFailure, UserTimeout, tls};
 
 /// Identifies an engine. Engines behind one ingress share the address, and those behind one host
 /// name share the URL.
@@ -44,35 +44,46 @@ impl EngineLocation {
     }
 
     /// Opens a connection for HTTP/1.1, with TLS where the URL asks for it.
-    pub async fn connect(&self) -> io::Result<EngineStream> {
+    pub async fn connect(&self, user_timeout: UserTimeout) -> io::Result<EngineStream> {
         if !self.url.is_https() {
-            return connect_transport(self.address).await.map(Either::Left);
+            return connect_transport(self.address, user_timeout)
+                .await
+                .map(Either::Left);
         }
 
         let connector = tls::trusting_connector().await;
-        let stream = Box::pin(self.handshake(&connector)).await?;
+        let stream = Box::pin(self.handshake(&connector, user_timeout)).await?;
         Ok(Either::Right(Box::new(stream)))
     }
 
     /// Tries a handshake, whatever the URL's scheme, and sends no request. `None` if TLS is not what keeps
     /// requests from the engine. The caller limits the time.
     pub async fn tls_failure(&self) -> Option<TlsFailure> {
+        let user_timeout = UserTimeout::default();
         if self.url.is_https() {
-            return TlsFailure::of_https(&self.connect().await.err()?);
+            return TlsFailure::of_https(&self.connect(user_timeout).await.err()?);
         }
 
         let connector = tls::connector(Vec::new());
-        TlsFailure::of_http(&Box::pin(self.handshake(&connector)).await.err()?)
+        TlsFailure::of_http(
+            &Box::pin(self.handshake(&connector, user_timeout))
+                .await
+                .err()?,
+        )
     }
 
-    async fn handshake(&self, connector: &TlsConnector) -> io::Result<TlsStream<Transport>> {
+    async fn handshake(
+        &self,
+        connector: &TlsConnector,
+        user_timeout: UserTimeout,
+    ) -> io::Result<TlsStream<Transport>> {
         let name = self
             .server_name
             .as_deref()
             .unwrap_or_else(|| self.url.host());
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
 
-        let stream = connect_transport(self.address).await?;
+        let stream = connect_transport(self.address, user_timeout).await?;
         connector.connect(name, stream).await
     }
 }

@@ -201,7 +201,7 @@ impl Listener {
 }
 
 /// Sets `TCP_NODELAY`, and TCP keepalive to detect a remote end that vanishes without closing.
-pub fn prepare(tcp: &TcpStream) -> io::Result<()> {
+fn prepare(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE)

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
     CacheSize, EngineClient, EngineDescription, EngineIdentity, EngineKind, EngineRevision,
-    KvConnector, ModelList, WeightsRevision,
+    KvConnector, ModelList, UserTimeout, WeightsRevision,
 };
 use parking_lot::Mutex;
 use router_discovery::{PoolEndpoint, peer_client};
@@ -155,11 +155,12 @@ impl Engine {
                 EngineClient::new(location, shared.settings.key.clone())
             }
         };
+        let user_timeout = UserTimeout::for_patience(shared.settings.response_patience);
 
         Self {
             id,
             joined_at: Instant::now(),
-            client,
+            client: client.with_user_timeout(user_timeout),
             peer,
             weights: ArcSwap::default(),
             has_known_weights: AtomicBool::new(false),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common_engine::{EngineApiKey, EngineKind};
+use common_engine::{DEFAULT_RESPONSE_PATIENCE, EngineApiKey, EngineKind};
 use common_server::config::human_duration;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,7 @@ impl Default for MonitorSettings {
             kind: None,
             server_name: None,
             region: None,
-            response_patience: Duration::from_secs(60),
+            response_patience: DEFAULT_RESPONSE_PATIENCE,
         }
     }
 }

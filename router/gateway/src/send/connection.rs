@@ -214,7 +214,7 @@ impl ReadIdleTimer {
 
 #[cfg(test)]
 mod tests {
-    use common_engine::EngineLocation;
+    use common_engine::{EngineLocation, UserTimeout};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -224,7 +224,7 @@ mod tests {
     async fn a_request_on_a_connection_that_has_just_ended_fails_without_waiting() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let location = EngineLocation::of(listener.local_addr().unwrap());
-        let stream = location.connect().await.unwrap();
+        let stream = location.connect(UserTimeout::default()).await.unwrap();
         let (mut engine, _) = listener.accept().await.unwrap();
         let mut connection = EngineConnection::over(stream).await.unwrap();
 

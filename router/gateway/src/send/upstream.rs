@@ -224,7 +224,7 @@ impl Upstream {
     }
 
     async fn connect(&self, within: Duration) -> Result<Box<EngineConnection>, EngineError> {
-        let stream = match timeout(within, self.engine.client().location().connect()).await {
+        let stream = match timeout(within, self.engine.client().open_stream()).await {
             Ok(connected) => connected.map_err(EngineError::Connect)?,
             Err(elapsed) => return Err(EngineError::Connect(elapsed.into())),
         };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use common_engine::EngineLocation;
+use common_engine::{EngineLocation, UserTimeout};
 use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -61,7 +61,8 @@ impl Engine {
         let mut address = self.id.address;
         address.set_port(port);
         let location = EngineLocation::of(address);
-        let probe = timeout(self.shared.settings.timeout, location.connect()).await;
+        let connecting = location.connect(UserTimeout::default());
+        let probe = timeout(self.shared.settings.timeout, connecting).await;
 
         let is_refused =
             matches!(probe, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
