@@ -18,7 +18,9 @@ from typing import Any, Callable, TypeVar
 from urllib.parse import urlsplit
 
 from ._errors import Error, invalid
+from ._idle import IdleConnections
 from ._late import LateConnections
+from ._tcp import is_closed_or_dead, set_options
 from ._throttle import Throttle
 from ._token import Token
 
@@ -90,7 +92,7 @@ class Server:
         self.demoted_until = 0.0
         self.throttle = Throttle()
         self.takes_packed_tokens = True
-        self._idle: list[socket.socket] = []
+        self._idle = IdleConnections()
         self._late = LateConnections()
         self._pid = os.getpid()
 
@@ -101,11 +103,14 @@ class Server:
             raise Error("too_large", f"{text}; send the beginning of the prompt")
 
         token = self._token.current()
+        began = time.monotonic()
         try:
             status, content = self._exchange(path, body, token, deadline)
             if status == 401 and (renewed := self._token.reread()) != token:
                 status, content = self._exchange(path, body, renewed, deadline)
         except socket.timeout as error:
+            # The other connections may be dead too, and each would cost a call.
+            self._idle.close(kept_before=began)
             text = f"{self.name} did not answer in time; raise `timeout`, or give several addresses"
             raise Error("deadline_exceeded", text) from error
         except http.client.HTTPException as error:
@@ -129,9 +134,7 @@ class Server:
 
     def close(self) -> None:
         self._late.close()
-        with suppress(IndexError):
-            while True:
-                self._idle.pop().close()
+        self._idle.close()
 
     def _request(self, path: str, body: bytes | None, token: str | None, deadline: float) -> bytes:
         # `http.client` takes longer to write and parse headers than the server takes to pick.
@@ -148,10 +151,7 @@ class Server:
             self._pid = os.getpid()
 
         while True:
-            reused = None
-            with suppress(IndexError):
-                reused = self._idle.pop()
-            reused = reused or self._late.take_answered()
+            reused = self._idle.take() or self._late.take_answered()
             stream = reused or self._connect(deadline)
 
             try:
@@ -165,13 +165,13 @@ class Server:
                 raise
             except BaseException as error:
                 stream.close()
-                # The server may have closed it while it was idle. Asking twice does no harm.
-                if reused and isinstance(error, (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)):
+                # It may have ended while it was idle. Asking twice does no harm.
+                if reused and is_closed_or_dead(error):
                     continue
                 raise
 
             if stream.fileno() >= 0:
-                self._idle.append(stream)
+                self._idle.keep(stream)
             return answer
 
     def _connect(self, deadline: float) -> socket.socket:
@@ -185,7 +185,7 @@ class Server:
 
     def _connect_to(self, address: str, timeout: float) -> socket.socket:
         stream = socket.create_connection((address, self._port), timeout)
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        set_options(stream)
         return self._tls.wrap_socket(stream, server_hostname=self._server_name) if self._tls else stream
 
     def _send(self, stream: socket.socket, request: bytes, deadline: float) -> tuple[int, bytes]:
@@ -198,6 +198,8 @@ class Server:
                 stream.settimeout(_left(deadline))
                 received = reader.peek()
             except socket.timeout as error:
+                if is_closed_or_dead(error):
+                    raise
                 raise _NoAnswerYet from error
 
             usual = _USUAL_HEAD.match(received)

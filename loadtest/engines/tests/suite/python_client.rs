@@ -47,6 +47,11 @@ fn python_client_passes_its_tests_of_late_answers() {
     passes("test_late.py");
 }
 
+#[test]
+fn python_client_passes_its_tests_of_dead_connections() {
+    passes("test_dead_connections.py");
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn python_client_passes_its_token_and_address_renewal_tests() {
