@@ -8,8 +8,13 @@ use crate::cost::{Cost, RequestCostModel, mean};
 use crate::load::InFlightLoad;
 use crate::policy::Policy;
 
-/// What leaving the cluster costs beside the round trip: a second decision, a longer upload, and a
-/// load that is older and only a mean. It keeps requests local where the difference is small.
+/// The round trips until a peer's first token. Unused connections are soon closed, so a request may
+/// need one each for TCP, TLS and itself, and two for TCP's slow start with a body of 50 KB. Longer
+/// prompts need a few more, but also save far more.
+const ROUND_TRIPS: u32 = 5;
+
+/// What leaving the cluster costs beside the round trips: a second decision, and a load that is
+/// older and only a mean. It keeps requests local where the difference is small.
 const CROSSING: Duration = Duration::from_millis(50);
 
 impl Candidate {
@@ -20,7 +25,7 @@ impl Candidate {
         let ranks = ranks.max(1);
         let each = |tokens: u64| tokens / u64::from(ranks);
 
-        self.delay = round_trip + CROSSING;
+        self.delay = ROUND_TRIPS * round_trip + CROSSING;
         self.in_flight = InFlightLoad {
             requests: sent.requests / ranks,
             context_tokens: each(sent.context_tokens),
@@ -125,9 +130,45 @@ mod tests {
 
     #[test]
     fn peer_is_chosen_only_if_the_gain_exceeds_the_network_cost() {
-        assert!(!leaves(0, 1_000, 0.0) && !leaves(0, 1_000, 0.05));
-        assert!(leaves(0, 1_000, 0.5) && leaves(4, 1_000, 0.0));
+        assert!(!leaves(0, 1_000, 0.0) && !leaves(0, 1_000, 0.5));
+        assert!(leaves(0, 1_000, 0.9) && leaves(4, 1_000, 0.0));
         assert!(!leaves(4, 2, 0.5));
+    }
+
+    #[test]
+    fn cached_prompt_goes_to_a_far_peer_only_if_that_pays_for_a_new_connection() {
+        let idle = Candidate {
+            load: Some(Load::default()),
+            ..Candidate::default()
+        };
+
+        for (round_trip_ms, prompt_tokens, expected) in [
+            (2, 2_000, true),
+            (30, 4_000, true),
+            (80, 2_000, false),
+            (80, 8_000, true),
+            (200, 4_000, false),
+            (200, 9_000, false),
+            (200, 30_000, true),
+        ] {
+            let mut peer = Candidate {
+                prefix: 1.0,
+                ..idle
+            };
+            peer.spread_over(1, Duration::from_millis(round_trip_ms), &[idle]);
+            let request = SelectionRequest {
+                prompt_tokens,
+                priority: 0,
+                seed: 1,
+                choices: 1,
+                others: 0.0,
+            };
+
+            let selection = select(&Policy::default(), &request, &[idle, peer]).unwrap();
+
+            let leaves = selection.ranked == [1];
+            assert_eq!(leaves, expected, "{prompt_tokens} at {round_trip_ms} ms");
+        }
     }
 
     /// How many of 100 new prompts leave an engine for nine clusters that run a request each.
