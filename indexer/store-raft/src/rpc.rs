@@ -4,8 +4,9 @@
 //!  openraft ─▶ network ─▶ client
 //! ```
 //!
-//! `wire` encodes the messages.
+//! `wire` encodes the messages, and `message_limit` fits their size to the link.
 
 pub(crate) mod client;
+mod message_limit;
 pub(crate) mod network;
 pub(crate) mod wire;

@@ -1,9 +1,7 @@
 //! Sends openraft's messages to other nodes.
 //!
-//! A message has at most 4 MiB and 256 entries; a single entry may be larger. A heartbeat cannot
-//! overtake a message. So on a slow link, messages shrink until one travels within a heartbeat
-//! interval, down to 64 KiB. The receiver's processing time does not count, because a slow disk
-//! needs large messages.
+//! A message has at most 4 MiB and 256 entries; a single entry may be larger. On a slow link it has
+//! less, as `message_limit` decides.
 //!
 //! A follower takes at most 4 MiB of log for each fsync, which are about 240,000 block events.
 //! If all disks are slow, the store takes half of that.
@@ -29,13 +27,11 @@ use tonic::{Code, Status, Streaming};
 
 use crate::metrics::NodeMetrics;
 use crate::rpc::client::{ConnectionPurpose, Member, MemberClient, within};
+use crate::rpc::message_limit::MessageLimit;
 use crate::rpc::wire::{self, SnapshotHead};
 use crate::runtime;
 use crate::timeouts::FSYNC_ALLOWANCE;
 use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
-
-/// The first and lowest size limit of a link, in bytes.
-const BYTES_MIN: usize = 64 << 10;
 
 /// Short delays, because a restarted node is back quickly.
 const RETRY: indexer_store::Backoff = indexer_store::Backoff {
@@ -55,8 +51,7 @@ pub(crate) struct RaftLinkFactory {
 pub(crate) struct RaftMemberLink {
     links: RaftLinkFactory,
     target: Member,
-    /// The current limit on the bytes of entries in one message.
-    bytes: usize,
+    limit: MessageLimit,
     /// Whether a refusal by the other node was logged.
     warned: bool,
 }
@@ -68,22 +63,10 @@ impl RaftNetworkFactory<TypeConfig> for RaftLinkFactory {
         RaftMemberLink {
             links: self.clone(),
             target: Member::new(target, node),
-            bytes: BYTES_MIN,
+            limit: MessageLimit::default(),
             warned: false,
         }
     }
-}
-
-/// A link's limit after a message of `sent_bytes` has travelled for `travel`.
-fn next_limit(limit: usize, sent_bytes: usize, travel: Duration, travel_max: Duration) -> usize {
-    let in_time = (sent_bytes as f64 * travel_max.div_duration_f64(travel)) as usize;
-    let next = if travel > travel_max {
-        in_time
-    } else {
-        // A small message says little about the link's bandwidth.
-        in_time.min(sent_bytes * 4).max(limit)
-    };
-    next.clamp(BYTES_MIN, wire::APPEND_BYTES)
 }
 
 impl RaftMemberLink {
@@ -120,7 +103,7 @@ impl RaftNetwork<TypeConfig> for RaftMemberLink {
         let (message, cut) = wire::append_request(
             self.links.client.header(&self.target),
             request,
-            self.bytes,
+            self.limit.bytes(),
             quorum_age_ms,
         );
         let sent_bytes = message.batches.iter().map(Bytes::len).sum();
@@ -132,14 +115,14 @@ impl RaftNetwork<TypeConfig> for RaftMemberLink {
             .stub(&self.target, ConnectionPurpose::Log)
             .map_err(|status| self.failed("Append", &status))?;
         // Time out before openraft does, so that the link can shrink its messages.
-        let travel_max = option.hard_ttl() * 9 / 10;
+        let interval = option.hard_ttl() * 9 / 10;
         let sent_at = Instant::now();
-        let sent = within(travel_max + FSYNC_ALLOWANCE, stub.append_entries(message)).await;
+        let sent = within(interval + FSYNC_ALLOWANCE, stub.append_entries(message)).await;
         let reply = match sent {
             Ok(reply) => reply,
             Err(status) => {
                 if has_entries && status.code() == Code::DeadlineExceeded {
-                    self.bytes = BYTES_MIN;
+                    self.limit = MessageLimit::default();
                 }
                 return Err(self.failed("Append", &status));
             }
@@ -150,11 +133,11 @@ impl RaftNetwork<TypeConfig> for RaftMemberLink {
             .record_writes(self.target.directory, reply.writes);
         let response =
             wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
-        if has_entries {
-            let handling = Duration::from_millis(reply.handling_ms);
-            let travel = sent_at.elapsed().saturating_sub(handling);
-            self.bytes = next_limit(self.bytes, sent_bytes, travel, travel_max);
-        }
+
+        // The receiver's processing time does not count, because a slow disk needs large messages.
+        let handling = Duration::from_millis(reply.handling_ms);
+        let travel = sent_at.elapsed().saturating_sub(handling);
+        self.limit.record(sent_bytes, travel, interval);
 
         // If entries were left out, openraft must learn where the message ended.
         Ok(match (response, cut) {
@@ -291,28 +274,4 @@ pub(crate) async fn receive_state(
 
     let restored = restored.await;
     restored.map_err(|error| Status::internal(error.to_string()))?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn message_limit_follows_the_links_bandwidth_in_one_step() {
-        for (limit_kib, sent_kib, travel_ms, expected_kib) in [
-            (4096, 4096, 2000, 512),
-            (4096, 100, 2000, 64),
-            (512, 512, 125, 1024),
-            (512, 1, 1, 512),
-            (64, 64, 0, 256),
-            (2048, 2048, 1, 4096),
-        ] {
-            let travel = Duration::from_millis(travel_ms);
-            let travel_max = Duration::from_millis(250);
-
-            let next = next_limit(limit_kib << 10, sent_kib << 10, travel, travel_max);
-
-            assert_eq!(next >> 10, expected_kib, "{sent_kib} KiB in {travel:?}");
-        }
-    }
 }
