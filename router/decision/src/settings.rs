@@ -114,7 +114,8 @@ pub struct PickerSettings {
     #[serde(with = "human_duration")]
     pub departure_grace: Duration,
     /// How long a response may be without output while its engine shows no work. A stream gets a
-    /// quarter of this time if its engine is [lost](api/gateway.md#lost-engines).
+    /// quarter of this time if its engine is [lost](api/gateway.md#lost-engines). A higher value also
+    /// extends the limit on [dead connections](network.md#engines-and-peers).
     #[serde(with = "human_duration")]
     pub response_patience: Duration,
     /// The minimum number of uncached tokens for which a request uses [disaggregated
