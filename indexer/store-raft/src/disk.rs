@@ -24,6 +24,7 @@ mod marker;
 mod open;
 mod record;
 mod scan;
+mod sled_database;
 mod slots;
 mod snapshot;
 mod throttle;

@@ -184,7 +184,7 @@ async fn stopped_node(
     from: &Path,
     settings: &RaftSettings,
 ) -> Result<(Option<ClusterId>, WatchedState), StartError> {
-    if !disk::is_node(from) {
+    if !disk::is_node(from)? {
         return Err(no_index(
             from,
             "backup, and no data of a node or a standalone",

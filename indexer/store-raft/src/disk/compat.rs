@@ -19,6 +19,7 @@ use super::database::{Database, SledTreeId};
 use super::error::OpenError;
 use super::head::StoredSnapshot;
 use super::record::{RECORD, checked, record};
+use super::sled_database::{DATABASE, catching_panics};
 use super::throttle::SnapshotWriteThrottle;
 
 const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
@@ -29,13 +30,14 @@ const CHUNK: usize = RECORD - CHUNK_HEADER;
 
 pub(super) fn read_chunks(disk: &NodeDisk, stored: &StoredSnapshot) -> Result<State, OpenError> {
     let database = &disk.storage.database;
+    let folder = disk.storage.directory.join(DATABASE);
     let tree = SledTreeId::snapshot(stored.generation);
     let mut restorer = Restorer::new(disk.settings().limits.clone());
     let mut unread = Vec::new();
 
     for number in 0..stored.chunks {
-        let value = database.get(tree, &number.to_be_bytes());
-        let value = value.map_err(|error| disk.damaged(error))?;
+        let value = catching_panics(|| Ok(database.get(tree, &number.to_be_bytes())?));
+        let value = value.map_err(|error| error.at("read", &folder, disk.node()))?;
         let value = value.unwrap_or_default();
         let bytes = read_chunk(&value, stored.generation, number).ok_or_else(|| {
             disk.damaged(format!("chunk {number} of the snapshot is not as it was"))

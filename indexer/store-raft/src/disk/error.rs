@@ -1,20 +1,28 @@
 //! Errors of a node's storage.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexer_state::RestoreError;
 
 use crate::types::{ClusterId, NodeId};
 
-/// Why a directory cannot be a node's storage. Nothing is repaired, so a retry fails the same way.
+/// Why a directory cannot be a node's storage. Damage is never repaired. After an error of the system,
+/// the data is as it was, and a later attempt may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot {what} {path}")]
     Io {
         what: &'static str,
         path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("cannot copy {from} to {to}")]
+    Copy {
+        from: PathBuf,
+        to: PathBuf,
         #[source]
         source: io::Error,
     },
@@ -41,7 +49,11 @@ pub enum OpenError {
     #[error("{path} is in use by another process; stop that one (waited {waited:?})")]
     Locked { path: PathBuf, waited: Duration },
     #[error("the disk of {path} is full; make room and start again")]
-    Full { path: PathBuf },
+    Full {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
     #[error(
         "{path} ends at write {seen}, but write {acknowledged} was acknowledged: the end is lost; \
          start it with an empty directory. Without store.peers, also remove node {node} and join \
@@ -82,10 +94,41 @@ pub enum DiskError {
     Damaged { what: String },
 }
 
-pub(super) fn io_error(
-    what: &'static str,
-    path: &std::path::Path,
-) -> impl FnOnce(io::Error) -> OpenError {
+/// Why an access to the database failed.
+#[derive(Debug)]
+pub(super) enum DatabaseError {
+    /// Says nothing about the data.
+    System(io::Error),
+    /// A check of the content failed.
+    Damaged(String),
+}
+
+impl DatabaseError {
+    /// `action` is the verb for what was tried with `path`.
+    pub(super) fn at(self, action: &'static str, path: &Path, node: NodeId) -> OpenError {
+        match self {
+            Self::System(source) => io_error(action, path)(source),
+            Self::Damaged(what) => OpenError::Damaged {
+                path: path.to_owned(),
+                what,
+                node,
+            },
+        }
+    }
+}
+
+impl From<String> for DatabaseError {
+    fn from(what: String) -> Self {
+        Self::Damaged(what)
+    }
+}
+
+pub(super) fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
-    move |source| OpenError::Io { what, path, source }
+    move |source| match source.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            OpenError::Full { path, source }
+        }
+        _ => OpenError::Io { what, path, source },
+    }
 }

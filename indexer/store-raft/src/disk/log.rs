@@ -12,7 +12,7 @@ use openraft::{
 
 use super::NodeDisk;
 use super::database::{Database, SledTreeId};
-use super::error::DiskError;
+use super::error::{DatabaseError, DiskError};
 use super::head::DurableLogView;
 use super::index::EntryLocation;
 use super::record::{LogEntryPiece, RECORD, decode};
@@ -226,7 +226,10 @@ impl NodeDisk {
             Ok(entry) => Ok(Some(entry)),
             // Another entry may have reused the slots meanwhile.
             Err(_) if slots_of().as_ref() != Some(&slots) => Ok(None),
-            Err(what) => Err(DiskError::Damaged {
+            Err(DatabaseError::System(error)) => Err(DiskError::Failed {
+                reason: format!("reading log entry {index}: {error}"),
+            }),
+            Err(DatabaseError::Damaged(what)) => Err(DiskError::Damaged {
                 what: format!("log entry {index}: {what}"),
             }),
         }
@@ -238,11 +241,10 @@ pub(super) fn read_slots(
     database: &dyn Database,
     index: u64,
     slots: &[u32],
-) -> Result<Entry<TypeConfig>, String> {
+) -> Result<Entry<TypeConfig>, DatabaseError> {
     let mut bytes = Vec::with_capacity(slots.len() * RECORD);
     for (slot, number) in slots.iter().zip(0..) {
-        let value = database.get(SledTreeId::Log, &slot.to_be_bytes());
-        let value = value.map_err(|error| error.to_string())?;
+        let value = database.get(SledTreeId::Log, &slot.to_be_bytes())?;
         let value = value.ok_or_else(|| format!("slot {slot} is empty"))?;
         let piece = LogEntryPiece::read(&value)
             .ok_or_else(|| format!("the check of slot {slot} is wrong"))?;
@@ -250,9 +252,10 @@ pub(super) fn read_slots(
             return Err(format!(
                 "slot {slot} holds piece {} of entry {}",
                 piece.number, piece.index
-            ));
+            )
+            .into());
         }
         bytes.extend_from_slice(piece.bytes);
     }
-    decode(&bytes)
+    Ok(decode(&bytes)?)
 }

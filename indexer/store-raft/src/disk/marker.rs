@@ -101,6 +101,10 @@ impl MarkerFile {
         }
     }
 
+    pub(super) fn node(&self) -> NodeId {
+        self.node
+    }
+
     /// Locks the directory, waiting up to `wait`.
     pub(super) fn lock(&self, directory: &Path, wait: Duration) -> Result<(), OpenError> {
         let begin = Instant::now();
@@ -159,8 +163,15 @@ impl MarkerFile {
         }
 
         let slots = SLOTS.map(|offset| &bytes[offset..offset + SLOT]);
-        if slots.iter().all(|slot| slot.iter().all(|byte| *byte == 0)) {
+        let blank = [0; SLOT].as_slice();
+        if slots == [blank, blank] {
             return Ok(None);
+        }
+
+        // The process ended within `finish`, so the database is complete.
+        if slots.contains(&blank) && slots.contains(&slot_of(0).as_slice()) {
+            self.finish()?;
+            return Ok(Some(0));
         }
 
         let mut last = 0;
@@ -229,8 +240,7 @@ impl MarkerFile {
     }
 
     fn write_slot(&self, slot: usize, write: u64) -> io::Result<()> {
-        let bytes = record(SLOT_SEED, &[&write.to_le_bytes()]);
-        self.file.write_all_at(&bytes, SLOTS[slot] as u64)
+        self.file.write_all_at(&slot_of(write), SLOTS[slot] as u64)
     }
 
     fn damaged(&self, what: String) -> OpenError {
@@ -240,6 +250,10 @@ impl MarkerFile {
             node: self.node,
         }
     }
+}
+
+fn slot_of(write: u64) -> Vec<u8> {
+    record(SLOT_SEED, &[&write.to_le_bytes()])
 }
 
 /// The oldest format that has `rules`.

@@ -7,32 +7,27 @@
 
 use std::fs;
 use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::unix::fs::MetadataExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use indexer_store::fsync::FsyncTimes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::database::{Database, SNAPSHOTS, SledDatabase, SledTreeId};
-use super::error::{OpenError, io_error};
+use super::database::{Database, SNAPSHOTS, SledTreeId};
+use super::error::{DatabaseError, OpenError, io_error};
 use super::head::{self, DurableLogView, Head, StoredSnapshot};
 use super::index::LogEntryIndex;
-use super::marker::{self, MarkerFile, sync_directory};
+use super::marker::{self, MarkerFile};
 use super::scan::LogScan;
+use super::sled_database::{DATABASE, SledDatabase, catching_panics};
 use super::slots::LogSlotAllocator;
 use super::writer::DiskWriter;
 use super::{DiskSettings, SharedStorage};
 use crate::types::NodeId;
-
-/// Size of sled's segments: four times the largest page, so that no page is moved
-/// into a file of its own.
-const SEGMENT: usize = 2 << 20;
-
-const DATABASE: &str = "sled";
 
 pub(super) fn open(
     directory: &Path,
@@ -47,8 +42,8 @@ pub(super) fn open(
     };
     let (marker, acknowledged) = opening.marker()?;
     let database = match acknowledged {
-        Some(_) => opening.existing(marker)?,
-        None => opening.fresh(marker)?,
+        Some(_) => SledDatabase::open(directory, settings, marker)?,
+        None => SledDatabase::create(directory, settings, marker, |new| first_head(new, node))?,
     };
     opening.load(Arc::new(database), acknowledged.unwrap_or(0))
 }
@@ -66,10 +61,15 @@ pub(super) fn on(
         node,
     };
     if matches!(database.get(SledTreeId::Node, head::KEY), Ok(None)) {
-        opening.first_head(&*database)?;
+        first_head(&*database, node).map_err(opening.failed("write"))?;
         database.sync(0).map_err(|error| opening.damaged(error))?;
     }
     opening.load(database, 0)
+}
+
+fn first_head(database: &dyn Database, node: NodeId) -> Result<(), DatabaseError> {
+    let head = Head::of(node).encode().map_err(|error| error.to_string())?;
+    Ok(database.insert(SledTreeId::Node, head::KEY, head)?)
 }
 
 /// The second step of opening, before which the log must be neither read nor written.
@@ -125,98 +125,9 @@ impl DirectoryOpener<'_> {
         Ok((marker, acknowledged))
     }
 
-    /// Creates the database. Remains of an earlier attempt were never used and are removed.
-    fn fresh(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
-        if self.database.exists() {
-            fs::remove_dir_all(&self.database).map_err(io_error("remove", &self.database))?;
-        }
-
-        let database = self.sled(marker)?;
-        self.first_head(&database)?;
-        let flushed = database.db.flush();
-        flushed.map_err(|error| self.sled_error(&error))?;
-
-        for name in ["conf", "db"] {
-            let path = self.database.join(name);
-            let synced = fs::File::open(&path).and_then(|file| file.sync_all());
-            synced.map_err(io_error("sync", &path))?;
-        }
-        sync_directory(&self.database)?;
-        sync_directory(self.directory)?;
-
-        database.marker.finish()?;
-        Ok(database)
-    }
-
-    fn first_head(&self, database: &dyn Database) -> Result<(), OpenError> {
-        let head = Head::of(self.node).encode();
-        let head = head.map_err(|error| self.damaged(error))?;
-        let written = database.insert(SledTreeId::Node, head::KEY, head);
-        written.map_err(|error| self.sled_error(&error))
-    }
-
-    fn existing(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
-        for name in ["conf", "db"] {
-            // sled would silently recreate a missing file.
-            let length = fs::metadata(self.database.join(name)).map(|found| found.len());
-            if length.unwrap_or(0) == 0 {
-                return Err(self.damaged(format!("the file {name} is missing or empty")));
-            }
-        }
-        self.sled(marker)
-    }
-
-    fn sled(&self, marker: MarkerFile) -> Result<SledDatabase, OpenError> {
-        let begin = Instant::now();
-        let config = sled::Config::new()
-            .path(&self.database)
-            .segment_size(SEGMENT)
-            .cache_capacity(self.settings.cache_bytes)
-            .flush_every_ms(None);
-        let open = || -> sled::Result<(sled::Db, Vec<sled::Tree>)> {
-            let db = config.open()?;
-            let trees = SledTreeId::NAMES.iter().map(|name| db.open_tree(name));
-            let trees = trees.collect::<Result<_, _>>()?;
-            Ok((db, trees))
-        };
-
-        loop {
-            match self.catching_panics(open)? {
-                Ok((db, trees)) => {
-                    let path = self.database.join("db");
-                    let file = fs::OpenOptions::new().write(true).open(&path);
-                    return Ok(SledDatabase {
-                        directory: self.directory.to_owned(),
-                        db,
-                        trees,
-                        file: file.map_err(io_error("open", &path))?,
-                        marker,
-                    });
-                }
-                // Threads of a database that was just closed may still hold its lock.
-                Err(sled::Error::Io(error)) if is_lock(&error) => {
-                    if begin.elapsed() > self.settings.lock_wait {
-                        return Err(OpenError::Locked {
-                            path: self.directory.to_owned(),
-                            waited: self.settings.lock_wait,
-                        });
-                    }
-                    std::thread::sleep(marker::LOCK_RETRY);
-                }
-                Err(error) => return Err(self.sled_error(&error)),
-            }
-        }
-    }
-
-    /// sled reports some kinds of damage by panicking.
-    fn catching_panics<T>(&self, read: impl FnOnce() -> T) -> Result<T, OpenError> {
-        catch_unwind(AssertUnwindSafe(read))
-            .map_err(|_| self.damaged("the database cannot be read"))
-    }
-
     fn head(&self, database: &dyn Database, acknowledged: u64) -> Result<Head, OpenError> {
-        let read = self.catching_panics(|| database.get(SledTreeId::Node, head::KEY))?;
-        let bytes = read.map_err(|error| self.sled_error(&error))?;
+        let read = catching_panics(|| Ok(database.get(SledTreeId::Node, head::KEY)?));
+        let bytes = read.map_err(self.failed("read"))?;
         let bytes = bytes.ok_or_else(|| self.damaged("the head is missing"))?;
         let head =
             Head::decode(&bytes).ok_or_else(|| self.damaged("the check of the head is wrong"))?;
@@ -256,12 +167,12 @@ impl DirectoryOpener<'_> {
         database: &dyn Database,
         head: &Head,
     ) -> Result<(LogEntryIndex, LogSlotAllocator), OpenError> {
-        let scan = self.catching_panics(|| LogScan::read(database, head))?;
-        let scan = scan.map_err(|what| self.damaged(what))?;
+        let scan = catching_panics(|| LogScan::read(database, head));
+        let scan = scan.map_err(self.failed("read"))?;
 
         for slot in &scan.unacknowledged {
             let removed = database.remove(SledTreeId::Log, &slot.to_be_bytes());
-            removed.map_err(|error| self.sled_error(&error))?;
+            removed.map_err(self.failed("write"))?;
         }
         if !scan.unacknowledged.is_empty() {
             tracing::info!(
@@ -328,12 +239,8 @@ impl DirectoryOpener<'_> {
         })
     }
 
-    fn sled_error(&self, error: &sled::Error) -> OpenError {
-        if is_full(error) {
-            let path = self.directory.to_owned();
-            return OpenError::Full { path };
-        }
-        self.damaged(error)
+    fn failed<E: Into<DatabaseError>>(&self, action: &'static str) -> impl FnOnce(E) -> OpenError {
+        move |error| error.into().at(action, &self.database, self.node)
     }
 
     fn damaged(&self, what: impl std::fmt::Display) -> OpenError {
@@ -345,23 +252,13 @@ impl DirectoryOpener<'_> {
     }
 }
 
-/// sled wraps some OS errors and keeps only their text.
-fn is_full(error: &sled::Error) -> bool {
-    match error {
-        sled::Error::Io(error) => {
-            error.kind() == io::ErrorKind::StorageFull
-                || error.to_string().contains("No space left")
-        }
-        _ => false,
+pub(crate) fn is_node(directory: &Path) -> Result<bool, OpenError> {
+    let path = directory.join(marker::NAME);
+    match fs::metadata(&path) {
+        Ok(found) => Ok(found.is_file()),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(false),
+        Err(error) => Err(io_error("find", &path)(error)),
     }
-}
-
-fn is_lock(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::WouldBlock || error.to_string().contains("lock")
-}
-
-pub(crate) fn is_node(directory: &Path) -> bool {
-    directory.join(marker::NAME).is_file()
 }
 
 /// Copies a stopped node's directory, which is only read. Opening it would write to it. Blocks.
@@ -374,18 +271,27 @@ pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Resu
     for name in [marker::NAME, DATABASE] {
         copy_all(&from.join(name), &to.join(name))?;
     }
-    if from.join(SNAPSHOTS).exists() {
-        copy_all(&from.join(SNAPSHOTS), &to.join(SNAPSHOTS))?;
+
+    let snapshots = from.join(SNAPSHOTS);
+    if snapshots
+        .try_exists()
+        .map_err(io_error("find", &snapshots))?
+    {
+        copy_all(&snapshots, &to.join(SNAPSHOTS))?;
     }
     Ok(())
 }
 
 /// The copies are writable, whatever the permissions of the originals.
 fn copy_all(from: &Path, to: &Path) -> Result<(), OpenError> {
-    if !from.is_dir() {
+    if !fs::metadata(from).map_err(io_error("find", from))?.is_dir() {
         let mut original = fs::File::open(from).map_err(io_error("open", from))?;
         let copied = fs::File::create(to).and_then(|mut copy| io::copy(&mut original, &mut copy));
-        return copied.map(drop).map_err(io_error("write", to));
+        return copied.map(drop).map_err(|source| OpenError::Copy {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            source,
+        });
     }
 
     fs::create_dir(to).map_err(io_error("create", to))?;
@@ -405,7 +311,7 @@ pub(super) fn bytes_of(directory: &Path) -> io::Result<u64> {
             Ok(metadata) if metadata.is_dir() => bytes += bytes_of(&entry.path())?,
             Ok(metadata) => bytes += metadata.blocks() * 512,
             // The file was removed after the listing.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == NotFound => {}
             Err(error) => return Err(error),
         }
     }

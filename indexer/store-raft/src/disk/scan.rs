@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::database::{Database, SledTreeId};
+use super::error::DatabaseError;
 use super::head::Head;
 use super::index::{EntrySlots, LogEntryIndex};
 use super::log::read_slots;
@@ -31,13 +32,13 @@ struct ScannedLogEntry {
 
 impl LogScan {
     /// Reads every slot, and checks that every entry from the head's first to its last is complete.
-    pub(super) fn read(database: &dyn Database, head: &Head) -> Result<Self, String> {
+    pub(super) fn read(database: &dyn Database, head: &Head) -> Result<Self, DatabaseError> {
         let mut scan = Self::default();
         let mut entries = BTreeMap::new();
         let end = next_index(head.last.as_ref());
 
         for item in database.records(SledTreeId::Log, &[]) {
-            let (key, value) = item.map_err(|error| error.to_string())?;
+            let (key, value) = item?;
             let slot = key.as_ref().try_into().map(u32::from_be_bytes);
             let slot = slot.map_err(|_| format!("a slot has the key {key:?}"))?;
             let piece = LogEntryPiece::read(&value)
@@ -106,7 +107,11 @@ fn index_of(entries: BTreeMap<u64, ScannedLogEntry>, head: &Head) -> Result<LogE
 }
 
 /// Checks that the last entry has the log id that the head names.
-fn check_last(database: &dyn Database, index: &LogEntryIndex, head: &Head) -> Result<(), String> {
+fn check_last(
+    database: &dyn Database,
+    index: &LogEntryIndex,
+    head: &Head,
+) -> Result<(), DatabaseError> {
     let Some(last) = head.last else {
         return Ok(());
     };
@@ -116,7 +121,7 @@ fn check_last(database: &dyn Database, index: &LogEntryIndex, head: &Head) -> Re
 
     let found = read_slots(database, last.index, &indexed.slots)?.log_id;
     if found != last {
-        return Err(format!("the last log entry is {found}, not {last}"));
+        return Err(format!("the last log entry is {found}, not {last}").into());
     }
     Ok(())
 }

@@ -8,7 +8,6 @@
 //! the database instead, as the module `compat` describes.
 
 use std::io::ErrorKind;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
 use indexer_state::State;
@@ -46,7 +45,7 @@ impl NodeDisk {
     /// addition to the state.
     ///
     /// # Errors
-    /// If the snapshot is damaged. A retry cannot succeed.
+    /// If the snapshot is unreadable or damaged.
     pub fn load_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, OpenError> {
         // Keeps a new snapshot from removing this one meanwhile.
         let _lock = self.storage.snapshot_lock.lock();
@@ -54,9 +53,7 @@ impl NodeDisk {
             return Ok(None);
         };
 
-        // sled reports some kinds of damage by panicking.
-        let read = catch_unwind(AssertUnwindSafe(|| self.read_snapshot(&stored)));
-        let image = read.unwrap_or_else(|_| Err(self.damaged("the snapshot cannot be read")))?;
+        let image = self.read_snapshot(&stored)?;
         Ok(Some(Snapshot {
             meta: stored.meta,
             snapshot: Box::new(image),

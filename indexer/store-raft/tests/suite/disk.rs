@@ -8,6 +8,7 @@
 mod child;
 mod damage;
 mod full;
+mod interrupted;
 mod kill;
 mod kill_midway;
 mod machine;
