@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -15,13 +14,12 @@ use common_server::diagnosis::with_causes;
 use common_server::process_client::ProcessHttpClient;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use tempfile::{NamedTempFile, PathPersistError};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use crate::disk::Backup;
+use crate::disk::{Backup, OpenError, copy};
 
 /// Pieces of a backup that are buffered ahead of the client, about a megabyte each.
 const PIECES_AHEAD: usize = 4;
@@ -55,20 +53,22 @@ fn backup_response(backup: Backup) -> Response {
     (headers, Body::from_stream(pieces)).into_response()
 }
 
-/// Puts the predecessor's backup into `directory`, if that is empty, and returns the file. A first
-/// process has no predecessor, so a failure is only logged.
+/// Puts the predecessor's backup into `directory`, if that is empty. The store that opens the directory
+/// starts with it. A first process has no predecessor, so a failed download is only logged.
+///
+/// # Errors
+/// If the directory cannot be locked or listed.
 pub fn copy_index<'a>(
     predecessor: &'a ProcessHttpClient,
     directory: &'a Path,
-) -> BoxFuture<'a, Option<PathBuf>> {
+) -> BoxFuture<'a, Result<(), OpenError>> {
     Box::pin(async move {
-        if std::fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()) {
-            return None;
-        }
+        let Some(_lock) = copy::lock_if_empty(directory)? else {
+            return Ok(());
+        };
 
-        let copied = download(predecessor, directory).await;
-        match &copied {
-            Ok(_) => tracing::info!("the index is copied from store.copy_from"),
+        match download(predecessor, &copy::path(directory)).await {
+            Ok(()) => tracing::info!("the index is copied from store.copy_from"),
             Err(DownloadError::Io(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::warn!(
                     %error,
@@ -77,12 +77,16 @@ pub fn copy_index<'a>(
                      other one with --private"
                 );
             }
+            Err(error @ DownloadError::Write(..)) => {
+                let error = with_causes(&error);
+                tracing::warn!(error, "the index of store.copy_from cannot be saved");
+            }
             Err(error) => {
-                let error = with_causes(error);
+                let error = with_causes(&error);
                 tracing::info!(error, "no index at store.copy_from; starting with none");
             }
         }
-        copied.ok()
+        Ok(())
     })
 }
 
@@ -92,48 +96,26 @@ enum DownloadError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Silent(#[from] Elapsed),
-    #[error("the response names no file")]
-    NoFileName,
-    #[error("{}", .0.display())]
-    Directory(PathBuf, #[source] io::Error),
+    #[error("cannot write {}", .0.display())]
+    Write(PathBuf, #[source] io::Error),
     #[error(transparent)]
     Body(#[from] axum::Error),
-    #[error(transparent)]
-    Persist(#[from] PathPersistError),
 }
 
-async fn download(
-    predecessor: &ProcessHttpClient,
-    directory: &Path,
-) -> Result<PathBuf, DownloadError> {
+async fn download(predecessor: &ProcessHttpClient, path: &Path) -> Result<(), DownloadError> {
     let request = async {
         let addresses = predecessor.addresses().await?;
         predecessor.get(&addresses, "/v1/store/backup").await
     };
     let response = timeout(SILENCE_TIMEOUT, request).await??;
-    let path = directory.join(file_name(response.headers()).ok_or(DownloadError::NoFileName)?);
 
-    // The file gets its name only when it is complete.
-    let temporary = std::fs::create_dir_all(directory)
-        .and_then(|()| NamedTempFile::new_in(directory))
-        .map_err(|error| DownloadError::Directory(directory.to_owned(), error))?;
-    let (file, temporary_path) = temporary.into_parts();
-    let mut file = tokio::fs::File::from_std(file);
-
+    let unwritable = |error| DownloadError::Write(path.to_owned(), error);
+    let mut file = tokio::fs::File::create(path).await.map_err(unwritable)?;
     let mut pieces = response.into_body().into_data_stream();
     while let Some(piece) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await?? {
-        file.write_all(&piece).await?;
+        file.write_all(&piece).await.map_err(unwritable)?;
+        // Otherwise a write could go on in the background while the store reads the file.
+        file.flush().await.map_err(unwritable)?;
     }
-
-    file.flush().await?;
-    file.sync_all().await?;
-    temporary_path.persist(&path)?;
-    Ok(path)
-}
-
-/// The name in `Content-Disposition`, without any folder.
-fn file_name(headers: &HeaderMap) -> Option<&Path> {
-    let disposition = headers.get(CONTENT_DISPOSITION)?.to_str().ok()?;
-    let quoted = disposition.split('"').nth(1)?;
-    Path::new(quoted).file_name().map(Path::new)
+    Ok(())
 }

@@ -10,9 +10,11 @@
 //! `frame` has the files' layout. A snapshot replaces a journal that exceeds both 256 MiB and the
 //! newest snapshot. A journal of an older format is followed by a new one.
 //!
-//! An incomplete last group was never acknowledged, and is cut off when the directory opens. Any
-//! other damage is refused with an error that names the file, and nothing is changed.
+//! An incomplete last group was never acknowledged, and is cut off when the directory opens.
+//! Unfinished files end in `.tmp`, and are removed then. Damage is refused with an error that names
+//! the file, and nothing is changed.
 
+pub(crate) mod copy;
 mod files;
 mod frame;
 mod journal;
@@ -109,7 +111,7 @@ pub fn read_directory(
     source: &Path,
     settings: &StateSettings,
 ) -> Result<Option<WatchedState>, OpenError> {
-    if source.is_file() || !files::has_journal(source)? {
+    if files::is_file(source)? || !files::has_journal(source)? {
         return read_backup(source, settings);
     }
 
@@ -120,7 +122,7 @@ pub fn read_directory(
 
 /// Reads a backup of any name. A Raft node's own data goes before a backup that lies beside it.
 fn read_backup(source: &Path, settings: &StateSettings) -> Result<Option<WatchedState>, OpenError> {
-    if files::is_raft_node(source) {
+    if files::is_raft_node(source)? {
         return Ok(None);
     }
     let Some((revision, path)) = snapshot::find_backup(source)? else {
@@ -171,9 +173,16 @@ fn load(
     settings: &StateSettings,
     progress: &LoadProgress,
 ) -> Result<RecoveredStateAndJournal, OpenError> {
-    snapshot::remove_unfinished(directory)?;
+    let copied = copy::adopt(directory, settings, progress)?;
+    files::remove_unfinished(directory)?;
+    journal::remove_orphan(directory, frame::FILE_HEADER as u64 - 1)?;
     restore_backup(directory, settings)?;
-    let Some((watched, last)) = read(directory, settings, progress)? else {
+
+    let found = match copied {
+        Some(watched) => Some((watched, None)),
+        None => read(directory, settings, progress)?,
+    };
+    let Some((watched, last)) = found else {
         return initialise(directory, settings);
     };
 
@@ -187,19 +196,24 @@ fn load(
     let agreed = negotiate(id, current, &[settings.offer()], Some(watched.blocks()));
 
     let format = frame::format_of(agreed.or(current));
-    let mut journal = last_journal(directory, watched.revision(), format, last)?;
+    let head = watched.revision();
+    let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) else {
+        let journal = last_journal(directory, head, format, last)?;
+        return Ok(RecoveredStateAndJournal { watched, journal });
+    };
 
-    if let Some(batch) = agreed.map(|agreed| configuring(agreed, is_restored)) {
-        let written = journal.append_one(Revision(watched.revision().0 + 1), &batch);
-        if written.is_err() && is_restored {
-            // With a journal, the next start would not take the directory for a backup.
-            let journal = files::path(directory, FileKind::Journal, watched.revision());
-            let _ = std::fs::remove_file(journal);
-        }
+    // With a journal that lacks this batch, the next start would not take the directory for a backup.
+    let journal = if is_restored {
+        Journal::create_with(directory, format, head, &batch)?
+    } else {
+        let mut journal = last_journal(directory, head, format, last)?;
+        let written = journal.append_one(Revision(head.0 + 1), &batch);
         written.map_err(io_error("write the journal in", directory))?;
-        // Nobody has closed this watched state, so applying cannot fail.
-        let _ = watched.apply(&batch);
-    }
+        journal
+    };
+
+    // Nobody has closed this watched state, so applying cannot fail.
+    let _ = watched.apply(&batch);
     Ok(RecoveredStateAndJournal { watched, journal })
 }
 
@@ -290,7 +304,7 @@ fn initialise(
     settings: &StateSettings,
 ) -> Result<RecoveredStateAndJournal, OpenError> {
     // Do not silently start empty when the operator meant to open existing data.
-    if files::is_raft_node(directory) {
+    if files::is_raft_node(directory)? {
         let path = directory.to_owned();
         return Err(OpenError::RaftNode { path });
     }

@@ -1,11 +1,14 @@
 //! File names, the directory lock, and directory syncs.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 
 use proto_model::Revision;
 
 use super::{OpenError, io_error};
+
+pub(super) const LOCK: &str = "LOCK";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileKind {
@@ -66,16 +69,53 @@ pub(super) fn length(path: &Path) -> Result<u64, OpenError> {
     Ok(metadata.len())
 }
 
+/// `None` if nothing is at the path. Unlike `Path::is_file`, this tells an error from absence.
+fn file_type(path: &Path) -> Result<Option<fs::FileType>, OpenError> {
+    match fs::metadata(path) {
+        Ok(found) => Ok(Some(found.file_type())),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+        Err(error) => Err(io_error("find", path)(error)),
+    }
+}
+
+pub(super) fn is_file(path: &Path) -> Result<bool, OpenError> {
+    Ok(file_type(path)?.is_some_and(|found| found.is_file()))
+}
+
+/// Whether the file was still being written when its process ended.
+pub(super) fn is_unfinished(path: &Path) -> bool {
+    let name = file_name(path);
+    let is_own = [FileKind::Snapshot, FileKind::Journal]
+        .iter()
+        .any(|kind| name.starts_with(kind.prefix()));
+
+    // Releases up to 0.5.0 downloaded a copy to `.tmp` and six random characters.
+    let random = name.strip_prefix(".tmp").unwrap_or_default();
+    let is_download = random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric());
+
+    is_download || (is_own && name.ends_with(".tmp"))
+}
+
+pub(super) fn remove_unfinished(directory: &Path) -> Result<(), OpenError> {
+    for path in paths(directory)? {
+        if is_unfinished(&path) {
+            fs::remove_file(&path).map_err(io_error("remove", &path))?;
+        }
+    }
+    Ok(())
+}
+
 fn refuse_file(directory: &Path) -> Result<(), OpenError> {
-    if directory.is_file() {
+    if is_file(directory)? {
         let path = directory.to_owned();
         return Err(OpenError::NotADirectory { path });
     }
     Ok(())
 }
 
-pub(super) fn is_raft_node(directory: &Path) -> bool {
-    directory.join("marker").is_file() && directory.join("sled").is_dir()
+pub(super) fn is_raft_node(directory: &Path) -> Result<bool, OpenError> {
+    let database = file_type(&directory.join("sled"))?;
+    Ok(database.is_some_and(|found| found.is_dir()) && is_file(&directory.join("marker"))?)
 }
 
 /// An embedded store's directory has one, and a directory of backups has none.
@@ -89,7 +129,10 @@ pub(super) fn is_own_snapshot(file: &Path) -> Result<bool, OpenError> {
     let Some(folder) = file.parent() else {
         return Ok(false);
     };
-    if folder.ends_with("snapshots") && folder.parent().is_some_and(is_raft_node) {
+    if folder.ends_with("snapshots")
+        && let Some(node) = folder.parent()
+        && is_raft_node(node)?
+    {
         return Ok(true);
     }
 
@@ -99,7 +142,7 @@ pub(super) fn is_own_snapshot(file: &Path) -> Result<bool, OpenError> {
 
 /// The lock of a directory. The system releases it when the process ends.
 #[derive(Debug)]
-pub(super) struct DirectoryLock(File);
+pub(crate) struct DirectoryLock(File);
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
@@ -115,7 +158,7 @@ impl Drop for DirectoryLock {
 pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
     refuse_file(directory)?;
     fs::create_dir_all(directory).map_err(io_error("create", directory))?;
-    let path = directory.join("LOCK");
+    let path = directory.join(LOCK);
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -127,8 +170,8 @@ pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
 
 /// Keeps a store from opening the directory, and writes nothing. A backup has no lock file.
 pub(super) fn lock_for_reading(directory: &Path) -> Result<Option<DirectoryLock>, OpenError> {
-    let path = directory.join("LOCK");
-    if !path.exists() {
+    let path = directory.join(LOCK);
+    if !is_file(&path)? {
         return Ok(None);
     }
     let file = File::open(&path).map_err(io_error("open", &path))?;

@@ -58,12 +58,17 @@ pub(super) fn file_header(magic: &[u8; 8], format: u32, revision: Revision) -> V
     bytes
 }
 
-/// The revision in a file's header; `None` if the file is unreadable or of another kind.
-pub(super) fn header_revision(path: &Path, magic: &[u8; 8]) -> Option<Revision> {
+/// The revision in a file's header; `None` if the file is too short or of another kind.
+pub(super) fn header_revision(path: &Path, magic: &[u8; 8]) -> Result<Option<Revision>, OpenError> {
     let mut header = [0_u8; FILE_HEADER_CHECKED];
-    File::open(path).ok()?.read_exact(&mut header).ok()?;
-    let (_format, revision) = header.strip_prefix(magic.as_slice())?.split_at(4);
-    Some(Revision(le_u64(revision)))
+    match File::open(path).and_then(|mut file| file.read_exact(&mut header)) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) => return Err(io_error("read", path)(error)),
+    }
+
+    let format_and_revision = header.strip_prefix(magic.as_slice());
+    Ok(format_and_revision.map(|bytes| Revision(le_u64(&bytes[4..]))))
 }
 
 /// Adds one frame to `out`.

@@ -4,7 +4,7 @@
 //!  payload = first revision LE (8) | (length LE (4) | batch)*      batch: postcard
 //! ```
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use proto_model::{Batch, Revision};
 
 use super::files::{self, FileKind};
 use super::frame::{FILE_HEADER, FORMAT, FrameReadResult, FrameReader, file_header, write_frame};
-use super::{OpenError, io_error};
+use super::{OpenError, io_error, snapshot};
 use crate::settings::LoadProgress;
 
 pub(super) const MAGIC: &[u8; 8] = b"KVAJRNL\n";
@@ -60,6 +60,30 @@ impl Journal {
         })
     }
 
+    /// Durably creates a journal with the batch after `revision`. No crash leaves it without that batch.
+    pub(super) fn create_with(
+        directory: &Path,
+        format: u32,
+        revision: Revision,
+        batch: &Batch,
+    ) -> Result<Self, OpenError> {
+        let path = files::path(directory, FileKind::Journal, revision);
+        let content = || {
+            let encoded = postcard::to_stdvec(batch).map_err(io::Error::other)?;
+            let mut bytes = file_header(MAGIC, format, revision);
+            write_group(
+                &mut bytes,
+                Revision(revision.0 + 1),
+                std::iter::once(&encoded[..]),
+            )?;
+            Ok(bytes)
+        };
+
+        let written = snapshot::write_durably(&path, std::iter::once_with(content));
+        let length = written.map_err(io_error("create", &path))?;
+        Self::resume(&path, length)
+    }
+
     /// Continues a journal of `length` undamaged bytes. The torn frame after them is cut
     /// off.
     pub(super) fn resume(path: &Path, length: u64) -> Result<Self, OpenError> {
@@ -96,15 +120,8 @@ impl Journal {
         first: Revision,
         batches: impl Iterator<Item = &'a [u8]>,
     ) -> Result<(), WriteError> {
-        let mut payload = first.0.to_le_bytes().to_vec();
-        for batch in batches {
-            let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
-            payload.extend_from_slice(&length.to_le_bytes());
-            payload.extend_from_slice(batch);
-        }
-
         self.frame.clear();
-        write_frame(&mut self.frame, &payload)?;
+        write_group(&mut self.frame, first, batches)?;
 
         if let Err(error) = self.file.write_all(&self.frame) {
             if !is_full(&error) {
@@ -118,6 +135,32 @@ impl Journal {
         self.length += self.frame.len() as u64;
         Ok(())
     }
+}
+
+/// Adds the frame of one group to `out`.
+fn write_group<'a>(
+    out: &mut Vec<u8>,
+    first: Revision,
+    batches: impl Iterator<Item = &'a [u8]>,
+) -> io::Result<()> {
+    let mut payload = first.0.to_le_bytes().to_vec();
+    for batch in batches {
+        let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
+        payload.extend_from_slice(&length.to_le_bytes());
+        payload.extend_from_slice(batch);
+    }
+    write_frame(out, &payload)
+}
+
+/// Removes the only journal of a directory without a snapshot, if it has at most `bytes_max` bytes.
+pub(super) fn remove_orphan(directory: &Path, bytes_max: u64) -> Result<(), OpenError> {
+    if let [(_, path)] = &files::list(directory, FileKind::Journal)?[..]
+        && files::length(path)? <= bytes_max
+        && files::list(directory, FileKind::Snapshot)?.is_empty()
+    {
+        fs::remove_file(path).map_err(io_error("remove", path))?;
+    }
+    Ok(())
 }
 
 fn is_full(error: &io::Error) -> bool {

@@ -16,7 +16,7 @@ use super::{OpenError, io_error};
 use crate::settings::LoadProgress;
 use crate::watched_state::WatchedState;
 
-const MAGIC: &[u8; 8] = b"KVASNAP\n";
+pub(super) const MAGIC: &[u8; 8] = b"KVASNAP\n";
 
 /// Bytes collected before they are written.
 const BUFFER: usize = 1 << 20;
@@ -185,31 +185,24 @@ pub(super) fn newest_bytes(directory: &Path) -> Result<u64, OpenError> {
 /// The backup that `source` is, or the newest one in that directory. A backup is recognised by its
 /// header, so it can have any name.
 pub(super) fn find_backup(source: &Path) -> Result<Option<(Revision, PathBuf)>, OpenError> {
-    let paths = if source.is_file() {
-        vec![source.to_owned()]
-    } else {
-        files::paths(source)?
-    };
+    if files::is_file(source)? {
+        return Ok(backup_revision(source)?.map(|revision| (revision, source.to_owned())));
+    }
 
-    let backups = paths
-        .into_iter()
-        .filter(|path| path.is_file())
-        .filter_map(|path| backup_revision(&path).map(|revision| (revision, path)));
-    Ok(backups.max())
+    let mut backups = Vec::new();
+    for path in files::paths(source)? {
+        if !files::is_unfinished(&path)
+            && files::is_file(&path)?
+            && let Some(revision) = backup_revision(&path)?
+        {
+            backups.push((revision, path));
+        }
+    }
+    Ok(backups.into_iter().max())
 }
 
 /// A file with a snapshot's name counts even without a header, so that its damage is reported.
-fn backup_revision(path: &Path) -> Option<Revision> {
-    header_revision(path, MAGIC).or_else(|| files::revision_in_name(path, FileKind::Snapshot))
-}
-
-/// Removes what an interrupted snapshot left behind.
-pub(super) fn remove_unfinished(directory: &Path) -> Result<(), OpenError> {
-    for path in files::paths(directory)? {
-        let name = files::file_name(&path);
-        if name.starts_with("snapshot-") && name.ends_with(".tmp") {
-            fs::remove_file(&path).map_err(io_error("remove", &path))?;
-        }
-    }
-    Ok(())
+fn backup_revision(path: &Path) -> Result<Option<Revision>, OpenError> {
+    let in_header = header_revision(path, MAGIC)?;
+    Ok(in_header.or_else(|| files::revision_in_name(path, FileKind::Snapshot)))
 }

@@ -5,5 +5,6 @@ mod crash;
 mod damage;
 mod full;
 mod golden;
+mod interrupted;
 mod restart;
 pub(crate) mod support;

@@ -1,6 +1,5 @@
 //! The store behind a role: embedded, or reached over the network.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
@@ -50,26 +49,6 @@ impl OpenStore {
         progress: LoadProgress,
         metrics: &Metrics,
     ) -> Result<Self> {
-        let copy = copy_from_predecessor(config).await;
-        let opened = Self::open_embedded(config, progress.clone(), metrics).await;
-
-        // The copy may be of a newer release.
-        if let Err(error) = &opened
-            && let Some(copy) = copy
-        {
-            let error = format!("{error:#}");
-            tracing::warn!(error, "the copied index cannot be used; starting with none");
-            std::fs::remove_file(copy).context("store.data")?;
-            return Self::open_embedded(config, progress, metrics).await;
-        }
-        opened
-    }
-
-    async fn open_embedded(
-        config: &Config,
-        progress: LoadProgress,
-        metrics: &Metrics,
-    ) -> Result<Self> {
         let settings = services_config::embedded_settings(config);
         let store = match config.store.data.clone() {
             None => {
@@ -80,6 +59,12 @@ impl OpenStore {
                 EmbeddedStore::in_memory(settings)
             }
             Some(directory) => {
+                if let Some(url) = &config.store.copy_from {
+                    let predecessor = config.access.client_for(url, None);
+                    let copied = copy_index(&predecessor, &directory).await;
+                    copied.context("store.data")?;
+                }
+
                 let journal = JournalSettings {
                     progress,
                     ..JournalSettings::default()
@@ -166,13 +151,6 @@ impl OpenStore {
             store.close().await;
         }
     }
-}
-
-/// The file that `store.copy_from` has put into `store.data`, if it has.
-async fn copy_from_predecessor(config: &Config) -> Option<PathBuf> {
-    let url = config.store.copy_from.as_ref()?;
-    let directory = config.store.data.as_ref()?;
-    copy_index(&config.access.client_for(url, None), directory).await
 }
 
 /// Periodically checks the members of a Raft store, for this process's findings and its page. Does
