@@ -12,6 +12,7 @@
 #   mixed, store-outage,     that scenario of the failure suite on Raft and Redis, for KVATLAS_MINUTES
 #   lasting-fault
 #   other-failures           the other scenarios that ./test.sh leaves out, in turn, for KVATLAS_MINUTES
+#   interrupted-starts       fails every file operation of every start, restore and recovery, once
 #   upgrade                  rolling upgrades and rollbacks, for KVATLAS_MINUTES, from the git revision
 #                            KVATLAS_PREVIOUS_RELEASE (default: the last release)
 #   clients                  the client suite, once
@@ -24,7 +25,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 all_parts=(raft ingestors learning paths properties fuzz oldest-rust)
-all_parts+=(mixed store-outage lasting-fault other-failures upgrade clients)
+all_parts+=(mixed store-outage lasting-fault other-failures interrupted-starts upgrade clients)
 fuzz_crates=(indexer/ingest/fuzz scorer/prompt/fuzz)
 seeds_per_day=100000
 
@@ -116,6 +117,11 @@ try_oldest_rust() (
     ./test.sh --quick
 )
 
+build_failure_suite() {
+  mkdir -p "$target/nightly/failures"
+  cargo build --locked --release -p kvatlas -p loadtest-chaos
+}
+
 # Arguments: SCENARIO/BACKEND, and the seed. The logs of a violation stay in target/nightly/failures.
 play_failure() {
   local command=("$target/release/loadtest-chaos" "${1%/*}" --backend "${1#*/}" --seed "$2")
@@ -128,8 +134,7 @@ play_failure() {
 # Plays the arguments in turn, with a new seed for each round. A scenario that fails or is skipped gets no
 # further round. The first scenario depends on the day, so that short runs do not all leave out the same ones.
 play_failures() {
-  cargo build --locked --release -p kvatlas -p loadtest-chaos || return
-  mkdir -p "$target/nightly/failures"
+  build_failure_suite || return
 
   local first=$((first_seed / seeds_per_day % $#))
   local round=("${@:first+1}" "${@:1:first}") passed scenario status
@@ -195,6 +200,7 @@ run_part() {
     mixed) play_failures mixed/{raft,redis,standalone} ;;
     store-outage | lasting-fault) play_failures "$1"/{raft,redis} ;;
     other-failures) play_failures "${other_failures[@]}" ;;
+    interrupted-starts) build_failure_suite && play_failure "$1/raft" "$first_seed" ;;
     upgrade) build_previous_release && play_failures upgrade/{raft,redis} ;;
     clients) try_clients ;;
   esac

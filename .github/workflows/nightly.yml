@@ -40,7 +40,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [mixed, store-outage, lasting-fault, other-failures, upgrade]
+        part: [mixed, store-outage, lasting-fault, other-failures, interrupted-starts, upgrade]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:

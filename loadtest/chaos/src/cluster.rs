@@ -1,9 +1,9 @@
 //! The processes under test, wired to each other through proxies.
 
+pub(crate) mod faulty_disk;
 mod leader;
 mod nodes;
 mod replicated_redis;
-pub(crate) mod slow_disk;
 
 use std::path::Path;
 

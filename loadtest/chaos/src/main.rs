@@ -34,6 +34,7 @@ mod doctor;
 mod findings;
 mod fleet;
 mod incarnations;
+mod interrupted_starts;
 mod links;
 mod member;
 mod recovery;
@@ -56,6 +57,7 @@ use clap::{Parser, ValueEnum};
 use loadtest_testbed::until_interrupted;
 
 use crate::fleet::{FLEET_MAX, FLEET_MIN};
+use crate::interrupted_starts::Start;
 use crate::scenario::{LastingFault, Scenario};
 
 /// The exit code of a scenario that this machine cannot run.
@@ -89,7 +91,11 @@ async fn main() -> Result<ExitCode> {
         return Ok(ExitCode::from(SKIPPED));
     }
 
-    let passed = until_interrupted(Box::pin(series::run(&settings))).await?;
+    let passed = if settings.scenario == Scenario::InterruptedStarts {
+        until_interrupted(Box::pin(interrupted_starts::run(&settings))).await?
+    } else {
+        until_interrupted(Box::pin(series::run(&settings))).await?
+    };
     Ok(ExitCode::from(u8::from(!passed)))
 }
 
@@ -110,6 +116,15 @@ pub(crate) struct Settings {
     /// The fault of lasting-fault; default: consecutive seeds take the faults in turn.
     #[arg(long)]
     pub(crate) fault: Option<LastingFault>,
+    /// The starts of interrupted-starts; default: all.
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) starts: Vec<Start>,
+    /// interrupted-starts draws so many trials for each start, with little data; default: all.
+    #[arg(long)]
+    pub(crate) trials: Option<usize>,
+    /// The first fault of each trial of interrupted-starts has this text, such as "eio at read".
+    #[arg(long)]
+    pub(crate) first_fault: Option<String>,
     /// The size of the fleet. Six engines are busy, and the others are nearly idle.
     #[arg(long, default_value_t = FLEET_MIN, value_parser = fleet_size)]
     pub(crate) engines: usize,

@@ -93,6 +93,9 @@ pub(crate) enum Scenario {
     StoreFull,
     /// Every fsync of the nodes takes up to half a second. Needs cc.
     SlowDisks,
+    /// Each file operation of a start, a restore or a recovery fails, or kills the process. Covers
+    /// nodes and standalones. Needs cc.
+    InterruptedStarts,
     /// A process or an engine stays dead, frozen or cut off until doctor names it.
     LastingFault,
     /// Three faults of the other scenarios, as the seed has it.
@@ -111,6 +114,7 @@ impl Scenario {
             | Self::DamagedDisk
             | Self::LostDisks
             | Self::SlowDisks
+            | Self::InterruptedStarts
             | Self::ReusedAddresses
             | Self::NewAddresses
             | Self::OneSurvivor
@@ -265,7 +269,7 @@ impl Scenario {
             Self::SlowDisks => disks::slow_disks(world, dice).await?,
             Self::LastingFault => lasting::run(world, dice).await?,
             Self::Mixed => mixed::run(world, dice).await?,
-            Self::Churn => bail!("churn has a system of its own"),
+            Self::Churn | Self::InterruptedStarts => bail!("{self:?} has a system of its own"),
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use loadtest_testbed::Cgroup;
 use tokio::time::timeout;
 
-use crate::cluster::{Tmpfs, slow_disk};
+use crate::cluster::{Tmpfs, faulty_disk};
 use crate::findings::{FindingsRecorder, RunRecord};
 use crate::scenario::Scenario;
 use crate::world::World;
@@ -29,7 +29,7 @@ pub(crate) fn missing(settings: &Settings, fault: Scenario) -> Option<String> {
             Some("no --other-release".to_owned())
         }
         Scenario::DiskFull => error_of(|folder| Tmpfs::mount(&folder.join("disk"), 1)),
-        Scenario::SlowDisks => error_of(slow_disk::library),
+        Scenario::SlowDisks | Scenario::InterruptedStarts => error_of(faulty_disk::library),
         _ if fault.needs_cgroups(settings.backend) => error_of(|_| Cgroup::new()),
         _ => None,
     }

@@ -70,6 +70,32 @@ fn invariants_hold_when_files_are_damaged() {
     holds_at_full_load(&["damaged-disk", "--seed", "1"], 1);
 }
 
+/// `join` is left to the nightly run, because it needs three nodes with a long log.
+#[test]
+fn interrupted_starts_lose_nothing_in_a_sample_of_faults() {
+    let starts = "new-node,node-restart,new-standalone,standalone-restart,restore,copy-from,\
+                  recover-backup,recover-node";
+    holds(
+        &["interrupted-starts", "--starts", starts, "--trials", "2"],
+        8,
+    );
+}
+
+/// sled takes a failed read for the end of its log, and overwrites the rest.
+#[test]
+fn interrupted_start_keeps_the_log_after_a_read_error() {
+    let arguments = [
+        "interrupted-starts",
+        "--starts=node-restart",
+        "--first-fault=read ./sled/db",
+        "--trials=4",
+    ];
+
+    let printed = holds(&arguments, 1);
+
+    assert!(!printed.contains(" 0 faults"), "{printed}");
+}
+
 #[test]
 fn invariants_hold_when_every_node_loses_its_disk() {
     holds(&["lost-disks", "--log-entries", "300"], 1);

@@ -9,7 +9,7 @@ use loadtest_testbed::{LIMIT, Port, Server, bootstrap, retry};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::{Cluster, slow_disk};
+use super::{Cluster, faulty_disk};
 use crate::Backend;
 use crate::links::NetworkParty;
 use crate::member::Member;
@@ -103,7 +103,7 @@ impl Cluster {
         let mut server = self.bed.raft_node(id).await?;
         self.fake_clock(&mut server)?;
         if self.settings.injects(Scenario::SlowDisks) {
-            slow_disk::preload(&mut server, self.bed.folder())?;
+            faulty_disk::allow_delay(&mut server, self.bed.folder())?;
         }
 
         let disk = server.data();

@@ -7,6 +7,7 @@ use loadtest_testbed::{free_port, loopback};
 use tokio::net::TcpListener;
 
 use super::ScenarioRng;
+use super::processes::{maybe_restart, some_clients};
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::World;
@@ -80,12 +81,15 @@ async fn restart_with_stale_dns(
     Ok(late)
 }
 
-/// The processes' DNS caches expire one by one.
+/// The processes' DNS caches expire one by one. Some clients may start before that.
 async fn refresh_dns(
     world: &mut World,
     dice: &mut ScenarioRng,
     late: Vec<NetworkParty>,
 ) -> Result<()> {
+    let clients = some_clients(world, dice);
+    maybe_restart(world, dice, &clients).await?;
+
     for who in late {
         world.step(format!("DNS is right for {who}"));
         world.cluster.links.refresh_dns(who);

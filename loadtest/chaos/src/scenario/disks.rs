@@ -9,11 +9,14 @@ use anyhow::{Context, Result, ensure};
 use loadtest_testbed::retry;
 use tokio::time::{Instant, sleep};
 
+use super::nodes::power_loss;
 use super::outages::BEYOND_LEASE;
+use super::processes::maybe_restart;
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::Backend;
-use crate::cluster::slow_disk;
+use crate::cluster::faulty_disk;
 use crate::diagnosis::Cause;
+use crate::links::NetworkParty;
 use crate::recovery::appends;
 use crate::world::World;
 
@@ -28,6 +31,9 @@ const RATE_MIN: f64 = 0.95;
 
 /// The leader may give way if its disk is the first to be slow.
 const SLOW_DISK_ELECTIONS_MAX: u64 = 2;
+
+/// The second start meets what the first has left.
+const STARTS_ON_FULL_DISK: usize = 2;
 
 /// All disks are slow. The store must keep its leader, and go on committing.
 pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
@@ -50,7 +56,6 @@ pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Res
     });
     commits.await.context(SHORTAGE_RULE)?;
 
-    set_disk_delay(world, Duration::ZERO)?;
     let elections = world.cluster.term().await?.saturating_sub(term_before);
     if elections > SLOW_DISK_ELECTIONS_MAX {
         world.findings.violation(
@@ -58,12 +63,16 @@ pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Res
             format!("slow disks cause {elections} elections"),
         );
     }
-    Ok(())
+
+    let nodes = Vec::from_iter(world.cluster.nodes.iter().map(|node| node.member.who));
+    maybe_restart(world, dice, &nodes).await?;
+    world.recover().await.context(SHORTAGE_RULE)?;
+    set_disk_delay(world, Duration::ZERO)
 }
 
 fn set_disk_delay(world: &World, delay: Duration) -> Result<()> {
     let mut nodes = world.cluster.nodes.iter();
-    nodes.try_for_each(|node| slow_disk::set_delay(&node.member.server, delay))
+    nodes.try_for_each(|node| faulty_disk::set_delay(&node.member.server, delay))
 }
 
 /// Each node in turn returns with an empty disk, as soon as the one before is ready. No command is
@@ -120,9 +129,15 @@ pub(super) async fn lost_disks(world: &mut World, dice: &mut ScenarioRng) -> Res
     Ok(())
 }
 
-/// Fills the disk of one node or of all, then frees it. No acknowledged append may be lost. A
-/// standalone keeps answering and recovers without a restart.
+/// Fills the disk of one node or of all, restarts them, and then frees it. No acknowledged append may
+/// be lost. A standalone keeps answering and recovers without a restart, which only some runs give it.
 pub(super) async fn disk_full(world: &mut World, dice: &mut ScenarioRng) -> Result<()> {
+    // A young database must grow at its first write, and so fails before it writes anything else.
+    if world.backend() == Backend::Raft {
+        power_loss(world, dice).await?;
+        world.recover().await?;
+    }
+
     let cluster = &mut world.cluster;
     let victims = match dice.below(9) {
         _ if cluster.settings.backend == Backend::Standalone => Vec::new(),
@@ -150,15 +165,29 @@ pub(super) async fn disk_full(world: &mut World, dice: &mut ScenarioRng) -> Resu
     let cause = cause.or(Cause::new("processes", "disk space"));
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;
 
+    let mut restarted = Vec::from_iter(victims.into_iter().map(NetworkParty::Node));
+    if restarted.is_empty() && dice.coin() {
+        restarted.push(NetworkParty::Scorer(0));
+    }
+    for _ in 0..STARTS_ON_FULL_DISK {
+        world.step("restart on the full disks");
+        restart_all_of(world, &restarted).await?;
+        dice.wait(1000..2000).await;
+    }
+
     world.step("make room");
     for filler in &fillers {
         fs::remove_file(filler).context("make room")?;
     }
-    for id in victims {
-        // A node may have exited or have waited. Both are correct.
-        let member = &mut world.cluster.node(id)?.member;
+    restart_all_of(world, &restarted).await
+}
+
+/// On a full disk, a process may have exited or have waited. Both are correct.
+async fn restart_all_of(world: &mut World, processes: &[NetworkParty]) -> Result<()> {
+    for &who in processes {
+        let member = world.cluster.member(who)?;
         if member.server.take_exit().is_some() {
-            world.findings.count("nodes_stopped_by_disk", 1);
+            world.findings.count("exits_on_full_disk", 1);
         }
         member.kill().await?;
         member.spawn()?;

@@ -11,7 +11,7 @@ use loadtest_testbed::ResidentMemory;
 use tokio::time::Instant;
 
 use super::large_engine::{LargeEngine, PROMPT_BLOCKS};
-use super::processes::restart_each;
+use super::processes::{maybe_restart, restart_each};
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
@@ -51,6 +51,10 @@ pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()>
     overfilled.context(SHORTAGE_RULE)?;
     let cause = Cause::new("store", "blocks of the store").or(Cause::new("store", "memory of"));
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;
+
+    let nodes = Vec::from_iter(world.cluster.nodes.iter().map(|node| node.member.who));
+    maybe_restart(world, dice, &nodes).await?;
+    world.recover().await?;
     engine.clear(world).await.context(SHORTAGE_RULE)?;
 
     if !world.backend().is_redis() {

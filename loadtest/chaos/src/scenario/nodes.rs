@@ -7,6 +7,7 @@ use loadtest_engines::LinkQuality;
 use tokio::time::Instant;
 
 use super::ScenarioRng;
+use super::processes::maybe_restart;
 use crate::Backend;
 use crate::links::NetworkParty;
 use crate::world::World;
@@ -69,6 +70,7 @@ pub(super) async fn partition(world: &mut World, dice: &mut ScenarioRng) -> Resu
         world.writes_resume(began).await;
     }
     dice.wait(500..2500).await;
+    maybe_restart(world, dice, &[NetworkParty::Node(victim)]).await?;
     world.step("heal");
     world.cluster.links.heal();
     Ok(())

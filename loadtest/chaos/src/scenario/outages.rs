@@ -8,6 +8,7 @@ use loadtest_engines::{LinkQuality, Prompt};
 use tokio::time::{Instant, sleep_until};
 
 use super::ScenarioRng;
+use super::processes::{maybe_restart, some_clients};
 use crate::diagnosis::Cause;
 use crate::links::NetworkParty;
 use crate::world::World;
@@ -45,6 +46,9 @@ pub(super) async fn api_server(world: &mut World, dice: &mut ScenarioRng) -> Res
     }
     let cause = Cause::new("setup", "service accounts");
     world.hold_until_diagnosed(BEYOND_REVIEW, &cause).await;
+
+    let scorer = NetworkParty::Scorer(dice.below(world.cluster.scorers.len()));
+    maybe_restart(world, dice, &[scorer]).await?;
     world.recover().await
 }
 
@@ -66,6 +70,9 @@ pub(super) async fn store_outage(world: &mut World, dice: &mut ScenarioRng) -> R
     let cause = Cause::whole_store(&world.cluster);
     world.hold_until_diagnosed(BEYOND_LEASE, &cause).await;
     world.at_peak.send_replace(false);
+
+    let clients = some_clients(world, dice);
+    maybe_restart(world, dice, &clients).await?;
     world.recover().await
 }
 
@@ -86,6 +93,7 @@ pub(super) async fn lagging_scorer(world: &mut World, dice: &mut ScenarioRng) ->
         world.hold_until_diagnosed(BEYOND_LEASE, &cause)
     );
     published?;
+    maybe_restart(world, dice, &[scorer]).await?;
 
     world.step(format!("{scorer} catches up slowly"));
     set_links_to_store(world, scorer, NARROW);

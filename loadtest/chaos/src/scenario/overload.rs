@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
 use super::outages::BEYOND_LEASE;
-use super::processes::any_member;
+use super::processes::{any_member, maybe_restart};
 use super::{SHORTAGE_RULE, ScenarioRng};
 use crate::Backend;
 use crate::client::Client;
@@ -54,6 +54,7 @@ pub(super) async fn cpu_limit(world: &mut World, dice: &mut ScenarioRng) -> Resu
         Some(cause) => world.hold_until_diagnosed(BEYOND_LEASE, &cause).await,
         None => world.hold_fault(BEYOND_LEASE).await,
     }
+    maybe_restart(world, dice, &[chosen]).await?;
     lift_limit(world.cluster.member(chosen)?).await
 }
 

@@ -74,6 +74,37 @@ pub(super) fn any_member(world: &mut World, dice: &mut ScenarioRng) -> Result<Ne
     chosen.copied().context("there are no processes")
 }
 
+/// In every other run, a supervisor restarts these processes while a fault lasts. The other runs show
+/// that they recover without a restart.
+pub(super) async fn maybe_restart(
+    world: &mut World,
+    dice: &mut ScenarioRng,
+    processes: &[NetworkParty],
+) -> Result<()> {
+    if dice.coin() {
+        return Ok(());
+    }
+
+    for &who in processes {
+        world.step(format!("restart {who} while the fault lasts"));
+        let member = world.cluster.member(who)?;
+        member.kill().await?;
+        member.spawn()?;
+        // The new process owes no answer until the fault has ended.
+        member.uptime.freeze();
+    }
+    world.hold_fault(dice.milliseconds(1000..3000)).await;
+    Ok(())
+}
+
+/// One ingestor and one scorer.
+pub(super) fn some_clients(world: &World, dice: &mut ScenarioRng) -> [NetworkParty; 2] {
+    [
+        NetworkParty::Ingestor(dice.below(world.cluster.ingestors.len())),
+        NetworkParty::Scorer(dice.below(world.cluster.scorers.len())),
+    ]
+}
+
 async fn restart_engine(world: &World, number: usize, downtime: Duration) -> Result<()> {
     world.findings.count("engine_restarts", 1);
     let restarted = world.fleet.restart(number, downtime).await;
