@@ -162,6 +162,9 @@ impl IngestorRole {
         drain_timeout: Duration,
         stop: CancellationToken,
     ) -> Result<(), IngestorError> {
+        // A standalone's start may still wait for its index, which a failed store never sends.
+        let _stop_on_failure = stop.clone().drop_guard();
+
         let mut tick = tokio::time::interval(READINESS_TICK);
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             if self.ingestor.broken() {
