@@ -81,11 +81,13 @@ def model_with_tools() -> Path:
     return folder
 
 
-def simulator(count: int = 1, speed: float = 0, ranks: int = 1, events: bool = True) -> list[object]:
-    """The command for engines that have room for 80,000 tokens each, and publish events."""
+def simulator(
+    count: int = 1, speed: float = 0, ranks: int = 1, events: bool = True, kv_tokens: int = 80_000
+) -> list[object]:
+    """The command for engines that publish events."""
     command: list[object] = [ENGINE_SIM, "--engines", count, "--listen", "127.0.0.1:0", "--like", "v0.32"]
     command += ["--model", MODEL, "--ranks", ranks]
-    command += ["--tokenizer", model_with_tools() / "tokenizer.json", "--block-size", 16, "--kv-tokens", 80_000]
+    command += ["--tokenizer", model_with_tools() / "tokenizer.json", "--block-size", 16, "--kv-tokens", kv_tokens]
     command += ["--events", "bind=127.0.0.1:0", "--replay", "127.0.0.1:0", "--no-topic"] if events else []
     return [*command, "--speed", speed]
 

@@ -24,7 +24,7 @@ class WithTiers(unittest.TestCase):
     """Two engines with a CPU tier, of which `holder` has computed `body`."""
 
     def begin(self, tier: list[object], *flags: str) -> None:
-        command = [*simulator(), "--cpu-tokens", 80_000, *tier]
+        command = [*simulator(kv_tokens=8_000), "--cpu-tokens", 80_000, *tier]
         processes = [start(self, command, stdout=subprocess.PIPE) for _ in range(2)]
         engines = [json.loads(each.stdout.readline()) for each in processes if each.stdout]
         ports = [[int(each[name].split(":")[1]) for name in ("http", "p2p")] for each in engines if each["p2p"]]
@@ -77,10 +77,10 @@ class Fetching(WithTiers):
         self.assertEqual(waiting.wait(120), 0)
         self.assertIn("drained", self.output("pool"))
 
-    def test_a_pick_names_a_source_whose_gpu_was_cleared(self) -> None:
-        call(f"http://{self.holder}/reset_prefix_cache", method="POST")
-        call(f"http://{self.holder}{CHATS}", chat(3))
-        wait_for("the reset", lambda: self.score(self.body)[0].by_medium["gpu"] == 0)
+    def test_a_pick_names_a_source_whose_gpu_has_evicted_the_prompt(self) -> None:
+        for seed in range(3, 28):
+            call(f"http://{self.holder}{CHATS}", chat(seed))
+        wait_for("the eviction", lambda: self.score(self.body)[0].by_medium["gpu"] == 0)
         self.output("pool", "drain", self.holder)
         with self.client.pick(MODEL, messages=self.body["messages"]) as pick:
             assert pick.source
