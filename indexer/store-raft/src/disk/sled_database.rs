@@ -137,7 +137,12 @@ fn require_content(path: &Path) -> Result<(), DatabaseError> {
     match fs::metadata(path) {
         Ok(found) if found.len() > 0 => Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => Err(DatabaseError::System(error)),
-        _ => Err("the file is missing or empty".to_owned().into()),
+        _ => {
+            let name = path.file_name().unwrap_or_default().display();
+            Err(DatabaseError::Damaged(format!(
+                "the file {name} is missing or empty"
+            )))
+        }
     }
 }
 
@@ -183,7 +188,11 @@ fn open_trees(
 
 /// sled keeps only the text of this error.
 fn is_lock(error: &DatabaseError) -> bool {
-    matches!(error, DatabaseError::System(error) if error.to_string().contains("acquire lock"))
+    let DatabaseError::System(error) = error else {
+        return false;
+    };
+    let text = error.to_string();
+    text.contains("acquire lock") && text.contains("WouldBlock")
 }
 
 /// sled reports some kinds of damage by panicking.

@@ -31,7 +31,9 @@ pub(crate) fn lock_if_empty(directory: &Path) -> Result<Option<DirectoryLock>, O
 
 fn is_empty(directory: &Path) -> Result<bool, OpenError> {
     let holds_nothing = |path: &PathBuf| {
-        files::is_unfinished(path) || [files::LOCK, "lost+found"].contains(&files::file_name(path))
+        files::is_unfinished(path)
+            || files::may_be_old_download(path)
+            || [files::LOCK, "lost+found"].contains(&files::file_name(path))
     };
     Ok(files::paths(directory)?.iter().all(holds_nothing))
 }

@@ -88,12 +88,14 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
     let is_own = [FileKind::Snapshot, FileKind::Journal]
         .iter()
         .any(|kind| name.starts_with(kind.prefix()));
+    is_own && name.ends_with(".tmp")
+}
 
-    // Releases up to 0.5.0 downloaded a copy to `.tmp` and six random characters.
-    let random = name.strip_prefix(".tmp").unwrap_or_default();
-    let is_download = random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric());
-
-    is_download || (is_own && name.ends_with(".tmp"))
+/// Releases up to 0.5.0 downloaded a copy to `.tmp` and six random characters. Another program's file
+/// can have such a name too, so it is never removed.
+pub(super) fn may_be_old_download(path: &Path) -> bool {
+    let random = file_name(path).strip_prefix(".tmp").unwrap_or_default();
+    random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }
 
 pub(super) fn remove_unfinished(directory: &Path) -> Result<(), OpenError> {

@@ -158,6 +158,7 @@ pub(super) fn remove_orphan(directory: &Path, bytes_max: u64) -> Result<(), Open
         && files::length(path)? <= bytes_max
         && files::list(directory, FileKind::Snapshot)?.is_empty()
     {
+        tracing::warn!(path = %path.display(), "removing a journal without a batch or a snapshot");
         fs::remove_file(path).map_err(io_error("remove", path))?;
     }
     Ok(())

@@ -191,7 +191,12 @@ pub(super) fn find_backup(source: &Path) -> Result<Option<(Revision, PathBuf)>, 
 
     let mut backups = Vec::new();
     for path in files::paths(source)? {
-        if !files::is_unfinished(&path)
+        if files::may_be_old_download(&path) {
+            tracing::warn!(
+                path = %path.display(),
+                "ignoring what may be an unfinished download; rename it if it is a backup"
+            );
+        } else if !files::is_unfinished(&path)
             && files::is_file(&path)?
             && let Some(revision) = backup_revision(&path)?
         {

@@ -41,7 +41,7 @@ async fn complete_copy_becomes_the_first_snapshot() {
 }
 
 #[tokio::test]
-async fn unfinished_download_is_no_backup_and_is_removed() {
+async fn unfinished_download_is_no_backup_and_is_removed_only_under_our_own_name() {
     let backup = backup().await;
     for name in [COPY, ".tmpAb3xY9"] {
         for length in [0, 28, backup.len() - 1] {
@@ -50,7 +50,7 @@ async fn unfinished_download_is_no_backup_and_is_removed() {
             let read = read_directory(directory.path(), &EmbeddedSettings::default().state);
             assert!(matches!(read, Ok(None)), "{length} bytes of {name}");
             assert_eq!(publishers(directory.path()).await, 0);
-            assert!(!directory.path().join(name).exists(), "{name} stays");
+            assert_eq!(directory.path().join(name).exists(), name != COPY, "{name}");
         }
     }
 }
