@@ -12,8 +12,8 @@ use crate::rpc::wire::APPEND_BYTES;
 const BYTES_MIN: usize = 64 << 10;
 
 /// The most of a round trip that is allowed for. An election timeout has at least three heartbeat
-/// intervals, and a message must travel within it.
-const ROUND_TRIP_INTERVALS_MAX: u32 = 2;
+/// intervals, and a message must travel within it, also if its link gets slower.
+const ROUND_TRIP_INTERVALS_MAX: f64 = 1.25;
 
 pub(super) struct MessageLimit {
     bytes: usize,
@@ -41,7 +41,7 @@ impl MessageLimit {
         // A single entry may exceed the limit.
         let has_lowest_size = sent_bytes <= BYTES_MIN || self.bytes == BYTES_MIN;
         if has_lowest_size || travel < self.round_trip {
-            self.round_trip = travel.min(ROUND_TRIP_INTERVALS_MAX * interval);
+            self.round_trip = travel.min(interval.mul_f64(ROUND_TRIP_INTERVALS_MAX));
         }
         if sent_bytes == 0 {
             return;
