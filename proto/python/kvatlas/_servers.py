@@ -111,6 +111,8 @@ class Server:
         except socket.timeout as error:
             # The other connections may be dead too, and each would cost a call.
             self._idle.close(kept_before=began)
+            if is_closed_or_dead(error):
+                raise Error("unavailable", f"the connection to {self.name} is dead: {error}") from error
             text = f"{self.name} did not answer in time; raise `timeout`, or give several addresses"
             raise Error("deadline_exceeded", text) from error
         except http.client.HTTPException as error:
