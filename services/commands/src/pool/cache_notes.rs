@@ -202,7 +202,7 @@ impl AffectedEngines<'_> {
         match names.len() {
             0 => None,
             1 => Some(format!("{listed} has {tier}")),
-            ..=NAMED_MAX => Some(format!("{listed} have {tier}")),
+            2..=NAMED_MAX => Some(format!("{listed} have {tier}")),
             all => Some(format!("{listed} and {} more have {tier}", all - NAMED_MAX)),
         }
     }
