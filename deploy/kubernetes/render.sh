@@ -18,7 +18,7 @@ render() {
     if [[ "$file" == replicated.yaml ]]; then
       echo "# For drains that reach all pickers, add epp.operator_networks: [POD_CIDR] to config.yaml below."
     fi
-    "${HELM:-helm}" template vllm-qwen3-32b "$here/../chart" --set image.repository=kvatlas \
+    "${HELM:-helm}" template vllm-qwen3-32b "$here/../chart" --namespace default --set image.repository=kvatlas \
       --set access.enabled=false "$@" | grep .
   } >"$file"
 }

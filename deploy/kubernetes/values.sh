@@ -251,3 +251,17 @@ restarts scorer.autoscaling.enabled=true
 restarts config.scorer.in_flight=9 scorer
 restarts config.ingest.forget_after=1m,config.store.history=1MiB ingestor store
 restarts config.telemetry.log_level=debug ingestor router scorer store
+
+# NAMESPACE and VALUES. Prints the kinds of the objects that name no namespace.
+kinds_without_namespace() {
+  "${HELM:-helm}" template q ../chart --namespace "$1" \
+    --set image.repository=kvatlas,modelServers.matchLabels.app=engine,monitoring.enabled=true --set "$2" |
+    awk '/^kind:/ { kind = $2; objects[kind]++ } /^  namespace: "/ { objects[kind]-- }
+      END { for (kind in objects) if (objects[kind]) print kind }' | sort | xargs
+}
+
+every_object=size=replicated,access.job=true,access.serviceAccounts.a/b=ask,scorer.autoscaling.enabled=true
+for values in httpRoute.create=true,provider={gke,istio,envoy-gateway} size=small,small.persistence.enabled=true,scorer.autoscaling.enabled=false; do
+  expect_texts "[$(kinds_without_namespace llm "$every_object,$values")]" "$values" '[ClusterRoleBinding]'
+done
+expect_texts "$(kinds_without_namespace default access.enabled=false)" access.enabled=false Deployment

@@ -20,6 +20,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}-seed
+  {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-2"}
 {{- include "kvatlas.newCredentials" . }}
     {{- /* Only pods of 0.3.0 read these lines of `clients`. Without them, the Job would lock the accounts out during an upgrade. */}}
@@ -32,12 +33,14 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
+  {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/sync-wave: "-2"}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
+  {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/sync-wave: "-2"}
 rules:
 - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-seed], verbs: [get]}
@@ -47,6 +50,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
+  {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/sync-wave: "-2"}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
@@ -61,6 +65,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ trunc 54 $name }}-{{ $checksum }}
+  {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-1"}
 spec:
   ttlSecondsAfterFinished: 60

@@ -77,6 +77,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $root.Release.Name }}-clients
+  {{- include "kvatlas.namespace" $root }}
   annotations: {{ include "kvatlas.texts" $root.Values.service.annotations }}
 spec:
   type: {{ $root.Values.service.type }}

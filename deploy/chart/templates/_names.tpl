@@ -11,6 +11,16 @@ app.kubernetes.io/component: {{ index . 1 }}
 {app.kubernetes.io/name: kvatlas, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
 
+{{/*
+Follows the name in an object's metadata. Kustomize 5.8 leaves the namespace to the chart. `default` is left
+out, because Helm also says that when it is given none, as in `helm template | kubectl apply -n NAME`.
+*/}}
+{{- define "kvatlas.namespace" }}
+{{- if ne .Release.Namespace "default" }}
+  namespace: {{ quote .Release.Namespace }}
+{{- end }}
+{{- end }}
+
 {{/* Labels or annotations as JSON. Kubernetes takes only texts, and --set makes a boolean of true. */}}
 {{- define "kvatlas.texts" -}}
 {{- $texts := dict }}

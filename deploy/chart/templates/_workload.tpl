@@ -208,6 +208,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ (.store).prefix | default .root.Release.Name }}-{{ .name }}
+  {{- include "kvatlas.namespace" .root }}
   labels:
     {{- include "kvatlas.workloadLabels" . | nindent 4 }}
 spec:
@@ -238,6 +239,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ (.store).prefix | default .root.Release.Name }}-{{ .name }}
+  {{- include "kvatlas.namespace" .root }}
 spec:
   maxUnavailable: 1
   {{- if ne .role "store" }}

@@ -11,6 +11,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
+  {{- include "kvatlas.namespace" $ }}
 {{- if include "kvatlas.seesCluster" . }}
   {{- include "kvatlas.createdOnce" . | nindent 2 }}
 {{- include "kvatlas.newCredentials" . }}
@@ -34,6 +35,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}-fleet
+  {{- include "kvatlas.namespace" $ }}
   {{- include "kvatlas.createdOnce" . | nindent 2 }}
 stringData:
   {{- include "kvatlas.newTokens" (list (include "kvatlas.fleetClients" . | fromYaml) list) }}

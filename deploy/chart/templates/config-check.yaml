@@ -29,6 +29,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-config-check
+  {{- include "kvatlas.namespace" $ }}
   labels: {{ toJson $hook.labels }}
   annotations:
     {{- $own := dict "helm.sh/hook" "pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded"

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-kvatlas
+  {{- include "kvatlas.namespace" $ }}
 data:
   {{- if include "kvatlas.generatesAccess" . }}
   service-accounts: |

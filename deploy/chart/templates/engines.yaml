@@ -8,6 +8,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-engines
+  {{- include "kvatlas.namespace" $ }}
 spec:
   clusterIP: None
   selector: {{ include "kvatlas.engineLabels" . }}

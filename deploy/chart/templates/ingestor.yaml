@@ -8,6 +8,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .prefix }}-events
+  {{- include "kvatlas.namespace" $ }}
 spec:
   selector:
     {{- include "kvatlas.workloadLabels" (dict "root" $ "role" ($small | ternary "router" "ingestor") "store" .) | nindent 4 }}
@@ -19,6 +20,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-ingestor
+  {{- include "kvatlas.namespace" $ }}
   {{- if not $small }}
   labels:
     {{- $selector | nindent 4 }}
@@ -38,6 +40,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-ingestors
+  {{- include "kvatlas.namespace" $ }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

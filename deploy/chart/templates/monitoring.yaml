@@ -5,6 +5,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  {{- include "kvatlas.namespace" $ }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   selector:
@@ -25,6 +26,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  {{- include "kvatlas.namespace" $ }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   groups:
@@ -76,6 +78,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
+  {{- include "kvatlas.namespace" $ }}
   labels: {grafana_dashboard: "1"}
 data:
   {{ $name }}.json: |

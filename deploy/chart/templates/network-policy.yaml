@@ -4,6 +4,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ .Release.Name }}-kvatlas
+  {{- include "kvatlas.namespace" $ }}
 spec:
   podSelector:
     matchLabels: {{ include "kvatlas.release" . }}

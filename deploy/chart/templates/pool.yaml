@@ -8,6 +8,7 @@ apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
   name: {{ quote .name }}
+  {{- include "kvatlas.namespace" $ }}
   {{- with $.Values.pool.annotations }}
   annotations: {{ include "kvatlas.texts" . }}
   {{- end }}
@@ -30,6 +31,7 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:
   name: {{ $pool }}
+  {{- include "kvatlas.namespace" $ }}
 spec:
   parentRefs:
   - name: {{ .Values.httpRoute.gateway }}

@@ -7,6 +7,7 @@ apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
   name: {{ .Release.Name }}-epp
+  {{- include "kvatlas.namespace" $ }}
 spec:
   host: {{ .Release.Name }}-epp.{{ .Release.Namespace }}.svc.cluster.local
   trafficPolicy:
@@ -20,6 +21,7 @@ apiVersion: networking.gke.io/v1
 kind: HealthCheckPolicy
 metadata:
   name: {{ $pool }}
+  {{- include "kvatlas.namespace" $ }}
 spec:
   targetRef: {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool }}}
   default:
@@ -33,6 +35,7 @@ apiVersion: networking.gke.io/v1
 kind: GCPBackendPolicy
 metadata:
   name: {{ $pool }}
+  {{- include "kvatlas.namespace" $ }}
 spec:
   targetRef: {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool }}}
   default:
@@ -45,6 +48,7 @@ apiVersion: gateway.envoyproxy.io/v1alpha1
 kind: BackendTrafficPolicy
 metadata:
   name: {{ $pool }}
+  {{- include "kvatlas.namespace" $ }}
 spec:
   targetRefs:
   - {group: gateway.networking.k8s.io, kind: HTTPRoute, name: {{ $pool }}}

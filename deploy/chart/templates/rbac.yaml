@@ -4,6 +4,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .Release.Name }}-epp
+  {{- include "kvatlas.namespace" $ }}
 {{- end }}
 {{- if .Values.access.serviceAccounts }}
 ---
@@ -24,6 +25,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ .Release.Name }}-epp
+  {{- include "kvatlas.namespace" $ }}
 rules:
 - apiGroups: [""]
   resources: [pods]
@@ -47,6 +49,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ .Release.Name }}-epp
+  {{- include "kvatlas.namespace" $ }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role

@@ -77,6 +77,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-epp
+  {{- include "kvatlas.namespace" $ }}
   labels:
     {{- include "kvatlas.selector" (list $ "router") | nindent 4 }}
   {{- if and $service.annotations (not $isExposed) }}
@@ -111,6 +112,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-pick
+  {{- include "kvatlas.namespace" $ }}
 spec:
   clusterIP: None
   selector:
@@ -124,6 +126,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $claim }}
+  {{- include "kvatlas.namespace" $ }}
   {{- $persistence := deepCopy .Values.small.persistence }}
   {{- $live := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
   {{- if and $live (not (dig "metadata" "labels" "app.kubernetes.io/name" "" $live)) }}

@@ -17,6 +17,7 @@ apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   name: {{ .Release.Name }}-scorer
+  {{- include "kvatlas.namespace" $ }}
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ .Release.Name }}-scorer}
   minReplicas: {{ $min }}

@@ -17,6 +17,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-scorer
+  {{- include "kvatlas.namespace" $ }}
   {{- /* Prometheus scrapes the Services with labels, and the one pod of a small release has RELEASE-epp. */}}
   {{- if not $small }}
   labels:

@@ -15,6 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $.Release.Name }}-sgl-indexer
+  {{- include "kvatlas.namespace" $ }}
 spec:
   selector:
     {{- include "kvatlas.selector" (list $ (eq $.Values.size "small" | ternary "router" "scorer")) | nindent 4 }}

@@ -6,6 +6,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .prefix }}-store
+  {{- include "kvatlas.namespace" $ }}
   labels:
     {{- include "kvatlas.workloadLabels" $role | nindent 4 }}
   {{- /* --reuse-values keeps store.shrinkTo while the store grows again. Such a value confirms no further shrinking. */}}
@@ -43,6 +44,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-store
+  {{- include "kvatlas.namespace" $ }}
   labels:
     {{- include "kvatlas.selector" (list $ "store") | nindent 4 }}
 spec:
