@@ -126,11 +126,15 @@ class Server:
             answer = json.loads(content)
             if status == 200:
                 return read(answer)
+            if status == 401:
+                answer["error"] = self._token.explain(answer["error"])
             raise refusal(answer)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             if status in (401, 403):  # Older releases and proxies refuse in plain text.
-                code = "unauthenticated" if status == 401 else "permission_denied"
-                raise Error(code, content.decode(errors="replace").strip()) from None
+                text = content.decode(errors="replace").strip()
+                if status == 401:
+                    raise Error("unauthenticated", self._token.explain(text)) from None
+                raise Error("permission_denied", text) from None
             text = f"{self.name} answered {status}, but not as a scorer does; {_EXPECTED}"
             raise Error("unavailable", text) from error
 

@@ -36,6 +36,16 @@ class Token:
                 self._token = _read(self._file) or self._token
         return self._token
 
+    def explain(self, refusal: str) -> str:
+        """Adds the token's file to a server's message for an unknown client."""
+        if not self._file:
+            return refusal
+        if not self._token:
+            return f"{refusal}. The token file {self._file} is empty"
+        if any(character in self._token for character in "\"' "):
+            return f"{refusal}. The token file {self._file} has quotes or several words: write only the token"
+        return f"{refusal}. The token is from {self._file}"
+
 
 def _read(file: Path) -> str:
     try:

@@ -103,6 +103,18 @@ class Renewal(unittest.TestCase):
         self.client.score("m", text="Hi")
         self.assertEqual(self.first.tokens, ["old", "old", "new"])
 
+    def test_a_refusal_names_the_token_file_and_what_is_wrong_with_it(self) -> None:
+        for token, cause in [("", "is empty"), ('"s3cret"', "has quotes"), ("s3cret", "is from")]:
+            self.file.write_text(f"{token}\n")
+            self.first.refused_token = token
+
+            client = kvatlas.Client(f"{NAME}:{self.first.server_port}", token_file=self.file)
+            with client, self.assertRaisesRegex(kvatlas.Error, cause) as refused:
+                client.score("m", text="Hi")
+
+            self.assertIn(str(self.file), str(refused.exception))
+            self.assertNotIn("s3cret", str(refused.exception))
+
     def test_the_file_is_followed_while_it_has_a_token(self) -> None:
         for content in ("", "two\nlines", "new"):
             self.file.write_text(content)
