@@ -1,6 +1,7 @@
 //! Tests of the monitor against real HTTP servers, both well-behaved and hostile.
 
 mod abilities;
+mod connections;
 mod engine;
 mod findings;
 mod health;
