@@ -4,7 +4,8 @@
 // generated clients:
 //
 //   - [ScorerClient] says how much of a prompt each engine has cached. [WeightedMatches] ranks
-//     its answer, and the program in examples/scheduler chooses an engine by it.
+//     its answer, [OpenPrompts] adds the requests that the index does not know yet, and the program
+//     in examples/scheduler chooses an engine by both.
 //   - [RoutesClient] records where a request was sent, before the engine's KV events arrive.
 //   - [PickerClient] lets KVAtlas choose the engine. Connect it to the pickers.
 //

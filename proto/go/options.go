@@ -5,6 +5,7 @@ import (
 	_ "embed"
 	"errors"
 	"fmt"
+	"net"
 	"strconv"
 	"strings"
 	"time"
@@ -57,8 +58,11 @@ type Config struct {
 
 // DialOptions returns the options for [grpc.NewClient], whose target names all scorers or all pickers:
 //
-//	dns:///qwen-scorer.default.svc:50051
-//	ipv4:10.0.0.1:50051,10.0.0.2:50051
+//	hosts:qwen-scorer.default.svc:50051
+//	hosts:scorer-1:50051,10.0.0.2:50051
+//
+// [Target] writes that form. gRPC's schemes "dns" and "ipv4" work too, but "dns" can take two minutes
+// to find a server at a new address.
 //
 // The connection balances calls round-robin over the healthy servers. It retries Score and Record
 // at another scorer if one is down, overloaded or without its tokenizer, and the calls of
@@ -89,7 +93,7 @@ func DialOptions(config Config) ([]grpc.DialOption, error) {
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
 		grpc.WithAuthority(config.ServerName),
-		grpc.WithResolvers(addressListResolver{}),
+		grpc.WithResolvers(addressListResolver{}, hostsBuilder{lookUp: net.DefaultResolver.LookupHost, interval: lookupInterval}),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: connectTimeout}),
 		// grpc-go allows no shorter time between pings.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),

@@ -13,29 +13,24 @@ type rule struct {
 	mutex sync.Mutex
 	// Each engine's open requests.
 	load         map[string]int
-	openKeys     map[engineKey]int
+	open         kvatlas.OpenPrompts
 	recentTokens map[string]float64
 }
 
-type engineKey struct {
-	engine string
-	key    uint64
-}
-
 type choice struct {
-	engine string
-	keys   []uint64
+	engine       string
+	removePrompt func()
 }
 
 // option is what one engine offers a request.
 type option struct {
-	choice
+	engine    string
 	worth     float64
 	newTokens float64
 }
 
 func newRule() *rule {
-	return &rule{load: map[string]int{}, openKeys: map[engineKey]int{}, recentTokens: map[string]float64{}}
+	return &rule{load: map[string]int{}, recentTokens: map[string]float64{}}
 }
 
 // choose takes the result of every ready engine. A result may be nil, and so may keys.
@@ -58,28 +53,15 @@ func (r *rule) choose(results map[string]*kvatlas.EndpointScore, promptTokens ui
 	}
 	r.recentTokens[chosen.engine] += chosen.newTokens
 	r.load[chosen.engine]++
-	for _, key := range chosen.keys {
-		r.openKeys[engineKey{chosen.engine, key}]++
-	}
-	return chosen.choice
+	return choice{engine: chosen.engine, removePrompt: r.open.Add(chosen.engine, results[chosen.engine], keys)}
 }
 
 func (r *rule) optionAt(engine string, result *kvatlas.EndpointScore, promptTokens uint32, keys *kvatlas.RouteKeys) option {
-	matched, blockSize := result.GetMatchedTokens(), max(1, keys.GetBlockSize())
-	newKeys := keys.GetKeys()[min(int(matched/blockSize), len(keys.GetKeys())):]
-
-	openTokens := 0.0
-	for _, key := range newKeys {
-		if r.openKeys[engineKey{engine, key}] == 0 {
-			break
-		}
-		openTokens += float64(blockSize)
-	}
-
+	openTokens := float64(r.open.Tokens(engine, result, keys))
 	return option{
-		choice:    choice{engine: engine, keys: newKeys},
+		engine:    engine,
 		worth:     float64(result.GetWeightedTokens()) + openTokens,
-		newTokens: max(1, float64(promptTokens)-float64(matched)-openTokens),
+		newTokens: max(1, float64(promptTokens)-float64(result.GetMatchedTokens())-openTokens),
 	}
 }
 
@@ -120,10 +102,5 @@ func (r *rule) finish(done choice) {
 	defer r.mutex.Unlock()
 
 	r.load[done.engine]--
-	for _, key := range done.keys {
-		open := engineKey{done.engine, key}
-		if r.openKeys[open]--; r.openKeys[open] == 0 {
-			delete(r.openKeys, open)
-		}
-	}
+	done.removePrompt()
 }

@@ -62,7 +62,7 @@ func TestRuleKeepsBurstOnOneDocumentTogetherAndThenForgetsIt(t *testing.T) {
 	for _, done := range choices {
 		r.finish(done)
 	}
-	if open := r.load[choices[0].engine]; open != 0 || len(r.openKeys) != 0 {
-		t.Errorf("got %d open requests and %d keys, want none", open, len(r.openKeys))
+	if open := r.load[choices[0].engine]; open != 0 || r.open.Blocks() != 0 {
+		t.Errorf("got %d open requests and %d keys, want none", open, r.open.Blocks())
 	}
 }
