@@ -1,5 +1,5 @@
 # One pull request a month for each ecosystem.
-# deploy/image/Dockerfile is missing, because Dependabot cannot update an image that an ARG names.
+# The Dockerfiles are missing, because Dependabot cannot update an image that an ARG names.
 version: 2
 updates:
   - package-ecosystem: cargo
@@ -32,6 +32,14 @@ updates:
       interval: monthly
     # Security updates only: go.mod names the oldest versions that the module's users may have.
     open-pull-requests-limit: 0
+
+  # The other modules follow the versions that llm-d requires.
+  - package-ecosystem: gomod
+    directory: /router/llm-d
+    schedule:
+      interval: monthly
+    allow:
+      - dependency-name: github.com/llm-d/llm-d-router
 
   - package-ecosystem: pip
     directories: [/deploy/release, /lint, /services/kvatlas/tests/peers]

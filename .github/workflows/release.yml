@@ -58,6 +58,25 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
+  # Users build this image themselves, so a release only makes sure that they can.
+  llm-d-picker:
+    needs: version
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: docker build -f router/llm-d/Dockerfile -t kvatlas-llm-d-epp .
+      - name: The picker starts, and has the plugin
+        run: |
+          config='{apiVersion: llm-d.ai/v1, kind: EndpointPickerConfig, dataLayer: {discovery: {endpoints: {pluginRef: files}}}, plugins: [{type: kvatlas-prefix-cache-producer}]}'
+          docker run --rm kvatlas-llm-d-epp --pool-name=test --tracing=false --config-text "--- $config" 2>&1 |
+            tee /dev/stderr | grep 'scorers: kvatlas: found no address'
+
   collect:
     needs: build
     runs-on: ubuntu-24.04
@@ -79,7 +98,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [test, collect]
+    needs: [test, collect, llm-d-picker]
     if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     permissions:

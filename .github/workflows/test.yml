@@ -39,6 +39,13 @@ jobs:
           path: target/tools
           key: tools-${{ runner.arch }}-${{ hashFiles('test.sh', 'proto/go/tools.sh', 'proto/go/go.mod') }}
       - run: ./test.sh
+      - uses: actions/cache@v5
+        with:
+          path: |
+            ~/go/pkg/mod
+            ~/.cache/go-build
+          key: llm-d-${{ runner.arch }}-${{ hashFiles('router/llm-d/go.*', 'router/llm-d/test.sh') }}
+      - run: GOCACHE="$HOME/.cache/go-build" router/llm-d/test.sh
       - run: ./test.sh --alone
       - name: Memory order of the index
         run: RUSTFLAGS='--cfg kvatlas_loom' cargo test --locked -p scorer-index --lib --target-dir target/loom loom_tests

@@ -1,0 +1,117 @@
+package producer
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"sigs.k8s.io/controller-runtime/pkg/log"
+
+	"example.com/kvatlas"
+)
+
+const (
+	firstCallTimeout = 3 * time.Second
+	logInterval      = 10 * time.Second
+)
+
+// index is the connection to the scorers.
+type index struct {
+	scorer  kvatlas.ScorerClient
+	timeout time.Duration
+	metrics *metrics
+	// These limit the log to one line of each kind in logInterval.
+	failures, unknownEndpoints rate.Sometimes
+}
+
+// connect fails if a scorer shows that a setting is wrong. It succeeds if no scorer answers, so that
+// the picker can start during an outage of the index.
+func connect(ctx context.Context, settings settings, metrics *metrics) (*index, error) {
+	options, err := kvatlas.DialOptions(settings.connection)
+	if err != nil {
+		return nil, err
+	}
+	// The connection lasts as long as the process, because llm-d still schedules after ctx has ended.
+	conn, err := grpc.NewClient(settings.target, append(options, grpc.WithIdleTimeout(0))...)
+	if err != nil {
+		return nil, fmt.Errorf("scorers: %w", err)
+	}
+
+	scorer := kvatlas.NewScorerClient(conn)
+	if err := checkAccess(ctx, scorer); err != nil {
+		_ = conn.Close()
+		return nil, err
+	}
+	return &index{
+		scorer:           scorer,
+		timeout:          settings.timeout,
+		metrics:          metrics,
+		failures:         rate.Sometimes{Interval: logInterval},
+		unknownEndpoints: rate.Sometimes{Interval: logInterval},
+	}, nil
+}
+
+// gRPC reports a failed handshake as UNAVAILABLE, like an outage, so only its words tell them apart.
+// An expired certificate is an outage.
+var handshakeRemedies = []struct{ symptom, remedy string }{
+	{"certificate signed by unknown authority", "set caFile to the certificate authority of the scorers"},
+	{"certificate is valid for", "set serverName to a name in the scorers' certificate"},
+	{"certificate is not valid for any names", "set serverName to a name in the scorers' certificate"},
+	{"doesn't contain any IP SANs", "set serverName to a name in the scorers' certificate"},
+	{"does not look like a TLS handshake", "turn on TLS at the scorers, or set insecure: true without caFile"},
+}
+
+func checkAccess(ctx context.Context, scorer kvatlas.ScorerClient) error {
+	ctx, cancel := context.WithTimeout(ctx, firstCallTimeout)
+	defer cancel()
+	_, err := scorer.Score(ctx, &kvatlas.ScoreRequest{})
+
+	switch status.Code(err) {
+	// A scorer reads the request, and finds it empty, only after it has admitted the caller.
+	case codes.OK, codes.InvalidArgument:
+		log.FromContext(ctx).Info("Connected to KVAtlas")
+		return nil
+	case codes.Unauthenticated, codes.PermissionDenied:
+		return fmt.Errorf("a scorer refuses the picker: %w; set tokenFile to a token with the permission `ask`", err)
+	case codes.Unimplemented:
+		return fmt.Errorf("the server is no scorer: %w; set scorers to their gRPC port, by default 50051", err)
+	}
+	for _, known := range handshakeRemedies {
+		if strings.Contains(err.Error(), known.symptom) {
+			return fmt.Errorf("%w; %s", err, known.remedy)
+		}
+	}
+
+	log.FromContext(ctx).Error(err, "KVAtlas does not answer, so requests are routed without matches until it does. "+
+		"If its scorers are ready, check that scorers names their gRPC port, and that insecure fits their TLS")
+	return nil
+}
+
+// score returns nil if the call fails.
+func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas.ScoreResponse {
+	ctx, cancel := context.WithTimeout(ctx, i.timeout)
+	defer cancel()
+
+	began := time.Now()
+	response, err := i.scorer.Score(ctx, query)
+	i.metrics.recordCall(status.Code(err), time.Since(began), len(response.GetUnknownCandidates()))
+
+	// A call is canceled when its client has left.
+	if err != nil && status.Code(err) != codes.Canceled {
+		i.failures.Do(func() {
+			log.FromContext(ctx).Info("A call of KVAtlas failed, so the request is routed without matches", "error", err.Error())
+		})
+	}
+	if unknown := response.GetUnknownCandidates(); len(unknown) > 0 {
+		i.unknownEndpoints.Do(func() {
+			log.FromContext(ctx).Info("KVAtlas has no KV events of some endpoints for this model. If that lasts, run `kvatlas doctor`",
+				"endpoints", len(unknown), "first", unknown[0])
+		})
+	}
+	return response
+}

@@ -1,0 +1,87 @@
+package producer
+
+import (
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/datalayer/attribute/prefix"
+
+	"example.com/kvatlas"
+)
+
+// llm-d takes matches in blocks of any size. An engine's own size can exceed a thousand tokens, and
+// rounding a scaled match to that would mislead the prefill decider.
+const unitTokens = 16
+
+// lookup is what the index has said about one request.
+type lookup struct {
+	// By candidate. An endpoint without KV events has none.
+	results map[string]*kvatlas.EndpointScore
+	// Nil after a failed call, and before the model's first KV event.
+	keys *kvatlas.RouteKeys
+	// The scorer's count if it covers the whole prompt, and otherwise at least llm-d's.
+	promptTokens int
+	// llm-d's tokens for each of the engine's.
+	scale float64
+	// The tokens that an engine can cache of this prompt.
+	cacheableTokens uint32
+	// These remove the request from the open prompts.
+	removals []func()
+}
+
+// The response is nil if there was no call, or if it failed. countedTokens is llm-d's length of the prompt.
+func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
+	found := &lookup{results: map[string]*kvatlas.EndpointScore{}, scale: 1}
+
+	// llm-d cannot choose among the data-parallel ranks behind one port, so the best stands for all.
+	for _, result := range response.GetEndpoints() {
+		if best := found.results[result.Candidate]; best == nil || result.GetWeightedTokens() > best.GetWeightedTokens() {
+			found.results[result.Candidate] = result
+		}
+	}
+	if lists := response.GetRouteKeys(); len(lists) > 0 {
+		found.keys = lists[0]
+	}
+
+	scored := response.GetPromptTokens()
+	if scored == 0 || response.PromptExtent > kvatlas.PromptExtent_PROMPT_EXTENT_WHOLE {
+		found.promptTokens = max(int(scored), countedTokens)
+		found.cacheableTokens = uint32(found.promptTokens)
+		return found
+	}
+
+	found.promptTokens = int(scored)
+	found.cacheableTokens = scored - scored%max(1, found.keys.GetBlockSize())
+	// llm-d subtracts cached tokens from its own count, which by default is a quarter of the bytes.
+	// Unscaled, an error of 10% in a cached prompt of 50,000 tokens would pass for 5,000 new ones.
+	if countedTokens > 0 {
+		found.scale = float64(countedTokens) / float64(scored)
+	}
+	return found
+}
+
+// match describes one endpoint to llm-d. The result may be nil.
+//
+// Open prompts draw a request to their endpoint, but do not count as cached. Otherwise a decode
+// engine would itself compute a prefix that a prefill engine is still computing for it.
+func (l *lookup) match(result *kvatlas.EndpointScore, openTokens uint32) *prefix.PrefixCacheMatchInfo {
+	reusable, onGPU := result.GetReusableTokens(), result.GetByMedium().GetGpu()
+
+	// Without this map, llm-d would fetch blocks from a peer that has them only on its GPU.
+	tiers := map[string]int{"gpu": l.units(onGPU), "cpu": l.units(result.GetServableTokens())}
+	// llm-d takes the longest other tier, less the GPU's, for the tokens that the engine would load.
+	if reusable > onGPU {
+		tiers["offloaded"] = l.units(reusable)
+	}
+
+	total := max(1, l.units(l.cacheableTokens))
+	return prefix.NewPrefixCacheMatchInfo(min(total, l.units(result.GetWeightedTokens()+openTokens)), total, unitTokens).
+		WithCachedBlockCount(l.units(reusable)).
+		WithConfirmedCachedBlockCount(l.units(reusable - min(reusable, result.GetSpeculativeTokens()))).
+		WithCachedBlocksByTier(tiers)
+}
+
+func (l *lookup) units(tokens uint32) int {
+	return int(float64(tokens) * l.scale / unitTokens)
+}
+
+func (l *lookup) reusableTokens(candidate string) int {
+	return int(l.results[candidate].GetReusableTokens())
+}

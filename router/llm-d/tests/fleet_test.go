@@ -1,0 +1,145 @@
+package tests
+
+import (
+	"context"
+	"fmt"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"example.com/kvatlas"
+)
+
+const (
+	model       = "base"
+	adapter     = "tuned"
+	modelFolder = "../../../testdata/vllm/model"
+	token       = "0123456789abcdef0123456789abcdef01234567"
+	engineCount = 3
+	blockSize   = 16
+)
+
+// fleet is three simulated engines, and scorers that require TLS and a token.
+type fleet struct {
+	simulator *process
+	engines   []string
+	scorers   []*scorer
+	access    kvatlas.Config
+}
+
+// scorer is a `kvatlas standalone`, with an index of its own.
+type scorer struct {
+	*process
+	address   string
+	arguments []string
+	client    kvatlas.ScorerClient
+}
+
+// The flags go to the simulator.
+func startFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
+	const ranksMax = 2
+	first := freePorts(t, engineCount)
+	f := &fleet{}
+	f.simulator = start(t, "KVATLAS_ENGINE_SIM", append(flags,
+		"--engines", fmt.Sprint(engineCount), "--listen", loopback(first), "--like=v0.32", "--speed=0",
+		"--model", model, "--lora", adapter+"=/adapters/tuned", "--tokenizer", modelFolder+"/tokenizer.json",
+		"--block-size", fmt.Sprint(blockSize),
+		"--events", "bind="+loopback(freePorts(t, engineCount*ranksMax)),
+		"--replay", loopback(freePorts(t, engineCount*ranksMax)))...)
+
+	certificate, key := newCertificate(t)
+	f.access = kvatlas.Config{ServerName: "scorer.test", CAFile: certificate, TokenFile: newFile(t, "token", token+"\n")}
+	arguments := []string{
+		"standalone", "--http=127.0.0.1:0", "--bind=tcp://127.0.0.1:0", "--ext-proc=127.0.0.1:0",
+		"--health=127.0.0.1:0", "--model", model + "=" + modelFolder,
+		"--set=access.certificate=" + certificate, "--set=access.key=" + key,
+		"--set=access.clients=" + newFile(t, "clients", "ask token llm-d "+token),
+	}
+	for i := range engineCount {
+		f.engines = append(f.engines, loopback(first+i))
+		arguments = append(arguments, "--endpoint", f.engines[i])
+	}
+
+	eventually(t, func() error {
+		_, err := newChat().send(t.Context(), f.engines[engineCount-1])
+		return err
+	})
+	for range scorerCount {
+		s := &scorer{address: loopback(freePorts(t, 1))}
+		s.arguments = append(arguments[:len(arguments):len(arguments)], "--grpc", s.address)
+		s.client = f.dial(t, s.address)
+		s.start(t)
+		f.scorers = append(f.scorers, s)
+	}
+
+	// Afterwards the scorers have subscribed to every engine, and know its block size.
+	for engine := range engineCount {
+		f.cache(t, engine, newChat())
+	}
+	return f
+}
+
+func (s *scorer) start(t *testing.T) {
+	s.process = start(t, "KVATLAS_BINARY", s.arguments...)
+}
+
+func (f *fleet) dial(t *testing.T, address string) kvatlas.ScorerClient {
+	options, err := kvatlas.DialOptions(f.access)
+	check(t, err)
+	conn, err := grpc.NewClient("hosts:"+address, options...)
+	check(t, err)
+	t.Cleanup(func() { conn.Close() })
+	return kvatlas.NewScorerClient(conn)
+}
+
+// cache sends the request past the picker, which can therefore learn of it only from the index.
+// It returns when all scorers list the prompt.
+func (f *fleet) cache(t *testing.T, engine int, r request) {
+	t.Helper()
+	answer, err := r.send(t.Context(), f.engines[engine])
+	check(t, err)
+
+	for _, s := range f.scorers {
+		eventually(t, func() error { return s.lists(t.Context(), f.engines[engine], r, answer.promptTokens-blockSize) })
+	}
+}
+
+func (s *scorer) lists(ctx context.Context, engine string, r request, tokens int) error {
+	query := r.query()
+	query.Candidates = []string{engine}
+	if rank := r.headers[rankHeader]; rank != "" {
+		query.Candidates[0] += "#" + rank
+	}
+
+	response, err := s.client.Score(ctx, query)
+	if err != nil {
+		return err
+	}
+	if results := response.Endpoints; len(results) == 0 || int(results[0].GetWeightedTokens()) < tokens {
+		return fmt.Errorf("got %v, want a match of %d tokens", results, tokens)
+	}
+	return nil
+}
+
+// parameters are the plugin's, in YAML's flow style without the braces.
+func (f *fleet) parameters() string {
+	var addresses []string
+	for _, s := range f.scorers {
+		// A name, as in a cluster.
+		addresses = append(addresses, fmt.Sprintf("%q", strings.Replace(s.address, "127.0.0.1", "localhost", 1)))
+	}
+	return fmt.Sprintf("scorers: [%s], serverName: %s, caFile: %q, tokenFile: %q",
+		strings.Join(addresses, ", "), f.access.ServerName, f.access.CAFile, f.access.TokenFile)
+}
+
+func newCertificate(t *testing.T) (certificateFile, keyFile string) {
+	certificateFile, keyFile = newFile(t, "tls.crt", ""), newFile(t, "tls.key", "")
+	command := exec.Command("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", certificateFile,
+		"-keyout", keyFile, "-subj", "/CN=scorer.test", "-addext", "subjectAltName=DNS:scorer.test")
+	if output, err := command.CombinedOutput(); err != nil {
+		t.Fatalf("openssl: %v\n%s", err, output)
+	}
+	return certificateFile, keyFile
+}

@@ -1,0 +1,162 @@
+package tests
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// The keys are not in alphabetical order, and the chat template keeps theirs.
+const (
+	toolSchema = `{"type": "object", "properties": {"zip": {"type": "string"}, "city": {"type": "string"}}}`
+	toolFields = `"name": "weather", "description": "Looks up the weather", "parameters": ` + toolSchema
+	chatTools  = `"tools": [{"type": "function", "function": {` + toolFields + `}}]`
+)
+
+func responsesWithTools() request {
+	return request{path: responsesPath, body: fmt.Sprintf(
+		`{"model": %q, "max_output_tokens": 1, "tools": [{"type": "function", %s}], "input": %q}`, model, toolFields, newText(300))}
+}
+
+func completion(prompt string) request {
+	return request{path: completionPath, body: fmt.Sprintf(`{"model": %q, "max_tokens": 1, "prompt": %s}`, model, prompt)}
+}
+
+func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
+	t.Parallel()
+	f := startFleet(t, 1)
+	p := f.startPicker(t, f.plugin()+affinityFilter)
+
+	for name, newRequest := range map[string]func(engine int) request{
+		"Chat":               func(int) request { return newChat() },
+		"ChatWithTools":      func(int) request { return newChat().with(chatTools) },
+		"ResponsesWithTools": func(int) request { return responsesWithTools() },
+		"Completion":         func(int) request { return completion(fmt.Sprintf("%q", newText(300))) },
+		"TokenIDs": func(engine int) request {
+			return completion("[" + strings.Repeat(fmt.Sprint(100+engine, ","), 200) + "7]")
+		},
+		"MessagesWithTools": func(int) request {
+			r := newChat().with(`"tools": [{"name": "weather", "input_schema": ` + toolSchema + `}]`)
+			r.path = messagesPath
+			return r
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for engine := range engineCount {
+				r := newRequest(engine)
+				f.cache(t, engine, r)
+				p.checkHit(t, r, engine)
+			}
+		})
+	}
+
+	t.Run("SaltsAndAdaptersHaveCachesOfTheirOwn", func(t *testing.T) {
+		plain := newChat()
+		variants := []request{plain, plain.with(`"cache_salt": "tenant-a"`), plain.forModel(adapter)}
+		for engine, r := range variants {
+			f.cache(t, engine, r)
+		}
+
+		for engine, r := range variants {
+			p.checkHit(t, r, engine)
+		}
+		if got, predicted := p.predict(t, plain.with(`"cache_salt": "tenant-b"`)); got.cachedTokens+predicted != 0 {
+			t.Errorf("another salt: got %+v and a prediction of %d tokens, want no hit", got, predicted)
+		}
+	})
+
+	t.Run("RewrittenModelIsScoredUnderItsNewName", func(t *testing.T) {
+		r := newChat().with(chatTools)
+		f.cache(t, 0, r)
+		f.cache(t, 1, r.forModel(adapter))
+
+		p.checkHit(t, r.withHeader("x-llm-d-model-name-rewrite", adapter), 1)
+	})
+
+	t.Run("RequestsWithoutAMatchablePromptReachAnEngine", func(t *testing.T) {
+		for name, r := range map[string]request{
+			"an embedding":     {path: "/v1/embeddings", body: fmt.Sprintf(`{"model": %q, "input": "text"}`, model)},
+			"an unknown path":  {path: "/other", body: "no JSON"},
+			"an unknown model": newChat().forModel("unknown"),
+			"a short prompt":   completion(`"a"`),
+		} {
+			response, err := r.open(t.Context(), p.address)
+			check(t, err)
+			response.Body.Close()
+			if response.Header.Get("x-engine") == "" {
+				t.Errorf("%s: got %s, and not from an engine", name, response.Status)
+			}
+		}
+	})
+}
+
+func TestPrefixScorerPrefersTheLongestMatch(t *testing.T) {
+	t.Parallel()
+	f := startFleet(t, 2)
+	// A parser that the configuration lists is created before the plugin, and the default one after it.
+	p := f.startPicker(t, "\n- type: openai-parser"+f.plugin()+prefixScorer)
+
+	for longest := range engineCount {
+		beginning, middle := newText(100), newText(100)
+		for engine := range engineCount {
+			f.cache(t, engine, chat(beginning))
+		}
+		f.cache(t, longest, chat(beginning+" "+middle))
+
+		p.checkHit(t, chat(beginning+" "+middle+" "+newText(400)), longest)
+	}
+
+	withTools := responsesWithTools()
+	f.cache(t, 1, withTools)
+	p.checkHit(t, withTools, 1)
+}
+
+func TestRanksBehindOnePortCountAsTheBestOfThem(t *testing.T) {
+	t.Parallel()
+	f := startFleet(t, 1, "--ranks=2")
+	p := f.startPicker(t, f.plugin()+affinityFilter)
+
+	for best := range 2 {
+		beginning := newText(50)
+		whole := chat(beginning+" "+newText(300)).withHeader(rankHeader, fmt.Sprint(best))
+		f.cache(t, 1, chat(beginning).withHeader(rankHeader, fmt.Sprint(1-best)))
+		f.cache(t, 1, whole)
+
+		p.checkHit(t, whole, 1)
+	}
+}
+
+func TestPrefillIsDisaggregatedUnlessADecodeEngineHoldsThePrompt(t *testing.T) {
+	t.Parallel()
+	f := startFleet(t, 1)
+	p := f.startPicker(t, f.plugin()+disaggregation)
+	checkPrefill := func(t *testing.T, r request, want string) {
+		t.Helper()
+		if got := p.send(t, r); got.prefill != want || got.engine == prefillEngine {
+			t.Errorf("got %+v, want a decode engine and the prefill %q", got, want)
+		}
+	}
+	remote := f.engines[prefillEngine]
+
+	t.Run("NewPrompt", func(t *testing.T) { checkPrefill(t, newChat(), remote) })
+
+	// llm-d counts a quarter of the bytes: far more than the first text has tokens, and far fewer than the second.
+	for name, text := range map[string]string{
+		"Overestimated":  strings.Repeat(" function", 1000),
+		"Underestimated": strings.Repeat("1 2 3 4 ", 400),
+	} {
+		t.Run(name, func(t *testing.T) {
+			f.cache(t, 0, chat(text))
+
+			checkPrefill(t, chat(text+" Why?"), "")
+			checkPrefill(t, chat(text+" "+newText(400)), remote)
+		})
+	}
+
+	t.Run("WithoutTheIndex", func(t *testing.T) {
+		f.scorers[0].kill()
+
+		checkPrefill(t, newChat(), remote)
+		checkPrefill(t, chat("Hello"), "")
+	})
+}
