@@ -15,8 +15,9 @@ from subprocess import CalledProcessError
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "record"))
 
-from cells import CALLERS, CONDITIONS, DEFAULT_CELLS, TRAFFIC, Cell
+from cells import CALLERS, CONDITIONS, DEFAULT_CELLS, LLM_D_CALLERS, LLM_D_CELLS, TRAFFIC, Cell
 from install import REPOSITORY, Installation
+from llm_d_table import Comparison, comparison_tables
 from release import Release
 from results import Plan
 from sources import CLIENT, EXAMPLE, Schedulers
@@ -30,25 +31,29 @@ SLOWDOWNS = range(1, 13)
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
     parts = f"Traffic: {' '.join(TRAFFIC)}. Conditions: {' '.join(CONDITIONS)}."
-    epilog = f"{parts} Default cells: {' '.join(DEFAULT_CELLS)}."
+    groups = " ".join(f"With --llm-d, `{group}` is {' '.join(names)}." for group, names in LLM_D_CELLS.items())
+    epilog = f"{parts} Default cells: {' '.join(DEFAULT_CELLS)}. {groups}"
     parser = argparse.ArgumentParser(prog="python3 loadtest/outcome", description=__doc__, epilog=epilog)
 
     runs = parser.add_argument_group("what to run").add_argument
-    runs("cells", nargs="*", default=list(DEFAULT_CELLS), help="each as LAYOUT+TRAFFIC[+CONDITION...]")
+    runs("cells", nargs="*", help="each as LAYOUT+TRAFFIC[+CONDITION...]")
     runs("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     runs("--baseline", type=Path, help="another build, such as the last release, as a further reference")
     runs("--seeds", nargs="+", type=int, default=[1], metavar="SEED", help="the table has their means; default: 1")
     engine_help = """further arguments of vLLM, as in '{"prefix_cache_retention_interval": null}'"""
     runs("--engine-arguments", type=json_object, default={}, metavar="JSON", help=engine_help)
-    runs("--again", action="store_true", help="replace the kept runs of KVAtlas in these cells")
+    runs("--again", action="store_true", help="replace the kept runs of KVAtlas and llm-d in these cells")
 
     ways = parser.add_argument_group("ways of calling, beside the gateway").add_argument
-    ways("--callers", nargs="*", choices=CALLERS, help="default: those of a default cell, and none with --scheduler")
+    callers_help = "default: those of a default cell, none with --scheduler, and all that a cell compares with --llm-d"
+    ways("--callers", nargs="*", choices=[*CALLERS, *LLM_D_CALLERS], help=callers_help)
     ways("--example", type=Path, default=EXAMPLE, metavar="FILE", help="a variant of the example scheduler")
     scheduler_help = "a reverse proxy. Placeholders: {port} {grpc} {http} {model} {engines} {slowdown}"
     ways("--scheduler", type=command, metavar="COMMAND", help=scheduler_help)
     only_help = "run only the callers, and their references events and load"
     ways("--callers-only", action="store_true", help=only_help)
+    llm_d_help = "compare set-ups of llm-d instead. The file is its endpoint picker with KVAtlas's plugin"
+    ways("--llm-d", type=Path, metavar="FILE", help=llm_d_help)
 
     cpu = parser.add_argument_group("CPU time").add_argument
     jobs = min(4, len(os.sched_getaffinity(0)))
@@ -65,10 +70,11 @@ def arguments() -> argparse.Namespace:
     if args.jobs < 1:
         parser.error("--jobs must be at least 1")
     try:
-        cells = [Cell.named(name, args.engine_arguments) for name in args.cells]
+        cells = [Cell.named(name, args.engine_arguments) for name in cell_names(args)]
+        args.cells = list({cell.name: replace(cell, callers=callers_of(cell, args)) for cell in cells}.values())
+        check_llm_d_arguments(args)
     except ValueError as error:
         parser.error(str(error))
-    args.cells = list({cell.name: replace(cell, callers=callers_of(cell, args)) for cell in cells}.values())
 
     if args.callers_only and not any(cell.callers for cell in args.cells):
         parser.error("--callers-only needs a cell with a caller")
@@ -77,14 +83,43 @@ def arguments() -> argparse.Namespace:
     return args
 
 
+def cell_names(args: argparse.Namespace) -> list[str]:
+    if not args.llm_d:
+        return list(args.cells or DEFAULT_CELLS)
+    return [cell for name in args.cells or LLM_D_CELLS for cell in LLM_D_CELLS.get(name, [name])]
+
+
+def check_llm_d_arguments(args: argparse.Namespace) -> None:
+    for cell in args.cells:
+        if conditions := cell.unsupported_conditions(bool(args.llm_d)):
+            rule = "cannot be combined with" if args.llm_d else "needs"
+            raise ValueError(f"'{conditions[0]}' in the cell {cell.name} {rule} --llm-d")
+
+    if not args.llm_d:
+        if callers := [caller for caller in named_callers(args) if caller in LLM_D_CALLERS]:
+            raise ValueError(f"the caller {callers[0]} needs --llm-d")
+        return
+
+    if args.scheduler or args.baseline:
+        raise ValueError("--llm-d cannot be combined with --scheduler or --baseline")
+    if not args.llm_d.is_file():
+        raise ValueError(f"no endpoint picker at {args.llm_d}. Build the one in router/llm-d")
+    if not any(cell.callers for cell in args.cells):
+        raise ValueError("none of these cells compares one of these callers")
+    if any("llm-d-redis" in cell.callers for cell in args.cells) and not shutil.which("redis-server"):
+        raise ValueError("the caller llm-d-redis needs redis-server on the path. Install it, or name other --callers")
+
+
 def callers_of(cell: Cell, args: argparse.Namespace) -> tuple[str, ...]:
+    if args.llm_d:
+        return tuple(caller for caller in cell.compared_callers() if args.callers is None or caller in args.callers)
     if args.callers is None and not args.scheduler:
         return tuple(DEFAULT_CELLS.get(cell.name, []))
     return tuple(filter(cell.can_run, named_callers(args)))
 
 
 def named_callers(args: argparse.Namespace) -> list[str]:
-    named = [caller for caller in CALLERS if caller in (args.callers or [])]
+    named = [caller for caller in [*CALLERS, *LLM_D_CALLERS] if caller in (args.callers or [])]
     return [*named, "scheduler"] if args.scheduler else named
 
 
@@ -121,10 +156,10 @@ def main() -> None:
     for caller in named_callers(args):
         if left_out := [cell.name for cell in args.cells if caller not in cell.callers]:
             print(f"The caller {caller} cannot run in {', '.join(left_out)}.", file=sys.stderr)
-    cells = [cell for cell in args.cells if cell.callers or not args.callers_only]
+    cells = [cell for cell in args.cells if cell.callers or not (args.callers_only or args.llm_d)]
 
     baseline = args.baseline.resolve() if args.baseline else None
-    schedulers = Schedulers(args.example.resolve(), args.scheduler or "")
+    schedulers = Schedulers(args.example.resolve(), args.scheduler or "", args.llm_d.resolve() if args.llm_d else None)
     root = release.folder / "outcome"
     plan = Plan(root, args.kvatlas.resolve(), baseline, args.seeds, args.slowdowns, schedulers, args.callers_only)
     if args.again:
@@ -134,18 +169,28 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit("Interrupted. The finished runs are kept.")
 
-    rows = [Row(plan, cell) for cell in cells]
-    if not plan.callers_only:
-        print(gateway_table(rows, bool(baseline)), end="\n\n")
-    print(caller_table(rows), end="\n\n")
+    rows = print_tables(plan, cells)
     print(*(flaw for row in rows for flaws in row.flaws.values() for flaw in flaws), sep="\n")
     sys.exit(0 if all(row.is_ok for row in rows) else 1)
+
+
+def print_tables(plan: Plan, cells: list[Cell]) -> list[Row] | list[Comparison]:
+    if plan.schedulers.llm_d:
+        comparisons = [Comparison(plan, cell) for cell in cells]
+        print(*comparison_tables(comparisons), sep="\n\n", end="\n\n")
+        return comparisons
+
+    rows = [Row(plan, cell) for cell in cells]
+    if not plan.callers_only:
+        print(gateway_table(rows, bool(plan.baseline)), end="\n\n")
+    print(caller_table(rows), end="\n\n")
+    return rows
 
 
 def discard_runs(plan: Plan, cells: list[Cell]) -> None:
     for cell, seed, slowdown in product(cells, plan.seeds, plan.slowdowns):
         for run in plan.runs_at(cell, seed, slowdown).values():
-            if run.kvatlas:
+            if run.is_real_time:
                 shutil.rmtree(run.folder, ignore_errors=True)
 
 

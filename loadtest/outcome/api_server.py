@@ -1,7 +1,7 @@
 """The part of vLLM's HTTP API that KVAtlas uses, before the ranks of one engine."""
 
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 
 import vllm
@@ -10,18 +10,23 @@ from aiohttp import web
 from cores import CONTEXT_TOKENS
 from play_layout import MODEL
 from prompts import encode, render
-from ranks import LeastLoaded, Rank
+from ranks import GAUGES, HTTP_PORT, LeastLoaded, Rank
 from recordings import Json
 
 # A header has the reply, so that routers do not find it in the body.
 REPLY_HEADER = "x-scripted-reply"
 RANK_HEADER = "x-data-parallel-rank"
+PREFILL_HEADER = "x-llm-d-prefiller-host-port"
+# llm-d reads a metric without a type as 0.
+METRIC_TYPES = "".join(f"# TYPE vllm:{name} gauge\n" for name in GAUGES)
 END_OF_STREAM = b"data: [DONE]\n\n"
 
 
 class ApiServer:
-    def __init__(self, ranks: list[Rank]) -> None:
+    def __init__(self, ranks: list[Rank], prefill_ranks: Mapping[str, Rank] = {}) -> None:
+        """With `prefill_ranks`, by their addresses, the server also does the work of llm-d's sidecar."""
         self._ranks = ranks
+        self._prefill_ranks = prefill_ranks
         self._balancer = LeastLoaded(ranks)
         self._info_metrics = "".join(map(self._info_of, ranks))
 
@@ -35,8 +40,10 @@ class ApiServer:
         runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
-            await web.TCPSite(runner, "127.0.0.1", 0).start()
-            yield f"127.0.0.1:{runner.addresses[0][1]}"
+            own_host = self._ranks[0].host
+            await web.TCPSite(runner, own_host or "127.0.0.1", HTTP_PORT if own_host else 0).start()
+            host, port = runner.addresses[0]
+            yield f"{host}:{port}"
         finally:
             await runner.cleanup()
 
@@ -46,7 +53,10 @@ class ApiServer:
         reply = encode(json.loads(request.headers[REPLY_HEADER]))
         named_rank = request.headers.get(RANK_HEADER)
         rank = self._ranks[int(named_rank)] if named_rank else self._balancer.choose()
-        generation = rank.generate(prompt, reply)
+
+        if prefill_engine := request.headers.get(PREFILL_HEADER):
+            await self._prefill_ranks[prefill_engine].generate(prompt, reply[:1]).has_ended.wait()
+        generation = rank.generate(prompt, reply, is_transferred=bool(prefill_engine))
 
         response = web.StreamResponse(headers={"content-type": "text/event-stream"})
         # The client reports a request that a gateway gives up.
@@ -82,7 +92,7 @@ class ApiServer:
 
     def _metrics(self) -> str:
         lines = [series(name, rank, {}, value) for rank in self._ranks for name, value in rank.metrics().items()]
-        return "".join(lines) + self._info_metrics
+        return METRIC_TYPES + "".join(lines) + self._info_metrics
 
     def _info_of(self, rank: Rank) -> str:
         cache = rank.core.cache_config

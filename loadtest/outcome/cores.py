@@ -40,8 +40,17 @@ class Core(vllm_engine.Engine):  # type: ignore[misc]
         self.scheduler = self._core.scheduler
         self._worker: ScriptedWorker = self._core.model_executor.driver_worker.worker
         self._batches: list[KVEventBatch] = []
+        self._transferred: set[str] = set()
 
-    def add(self, name: str, prompt: list[int], reply: list[int]) -> None:
+    @property
+    def attention_block_tokens(self) -> int:
+        """Windows may have smaller blocks."""
+        return int(max(group.block_size for group in self.scheduler.kv_cache_config.kv_cache_groups))
+
+    def add(self, name: str, prompt: list[int], reply: list[int], is_transferred: bool) -> None:
+        """A prompt whose KV cache is transferred takes its blocks like any other, but one token's work in a step."""
+        if is_transferred:
+            self._transferred.add(name)
         self._worker.replies[name] = reply
         request = Request(
             request_id=name,
@@ -56,7 +65,8 @@ class Core(vllm_engine.Engine):  # type: ignore[misc]
         self._batches = []
         by_client, _ = self._core.step_fn()
         scheduled = self._worker.scheduled_tokens
-        return Step(len(scheduled), sum(scheduled.values()), by_client[0].outputs if by_client else [], self._batches)
+        tokens = sum(1 if name in self._transferred else count for name, count in scheduled.items())
+        return Step(len(scheduled), tokens, by_client[0].outputs if by_client else [], self._batches)
 
     def tier_labels(self) -> list[Json]:
         """Those of `vllm:kv_offload_config_info`."""

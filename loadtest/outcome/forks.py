@@ -33,15 +33,15 @@ def run_cell(plan: Plan, cell: Cell) -> None:
     for seed in plan.seeds:
         # After a run has lagged, the runs with the next slowdown are due.
         while due := plan.due(cell, seed):
-            in_forks([partial(run_once, run, cores) for run in due if not run.kvatlas], 1)
+            in_forks([partial(run_once, run, cores) for run in due if not run.is_real_time], 1)
             # Side by side, these runs meet the same disturbances.
-            in_forks([partial(run_once, run, cores) for run in due if run.kvatlas], len(due))
+            in_forks([partial(run_once, run, cores) for run in due if run.is_real_time], len(due))
             if not all(run.result() for run in due):
                 return
 
 
 def run_once(run: Run, cores: list[Core]) -> None:
-    if not run.kvatlas:
+    if not run.is_real_time:
         # A run in virtual time can wait for those in real time.
         os.nice(19)
 

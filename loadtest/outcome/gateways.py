@@ -22,6 +22,8 @@ from recordings import Json
 from results import Predictions, Run
 from vllm_engine import model_config
 
+# KVAtlas reads the engines' models and versions at this interval.
+SETTLE_SECONDS = 2
 PATIENCE_POLLS = 400
 POLL_SECONDS = 0.25
 DECISIONS_PATH = "/v1/decisions?limit=1000"
@@ -40,13 +42,14 @@ class Gateways:
         # Where a single process listens.
         self.grpc = self.ports.take()
         self.ext_proc = self.ports.take()
+        self.scorer_addresses = [self.grpc]
 
         self._run = run
         self._engines = engines
         self._model = write_model(run.folder / "model", run.cell.layout)
         self._settings = {"epp.endpoints": engines, **slowed_settings(run.slowdown)}
 
-        self._servers: list[Server] = []
+        self.servers: list[Server] = []
         self._scorers: list[Server] = []
         # `kvatlas standalone` counts as a gateway, since it has the pool and the decisions.
         self._gateways: list[Server] = []
@@ -61,7 +64,7 @@ class Gateways:
         return f"http://{self._scorers[0].address}"
 
     async def start(self, indexed_ranks: int) -> None:
-        await start_servers(self._servers)
+        await start_servers(self.servers)
         await wait_until("the engines in every pool", self._are_engines_up)
         await wait_until("the engines in the index", lambda: len(self.trusts()) >= indexed_ranks)
         for scorer in self._scorers:
@@ -84,6 +87,18 @@ class Gateways:
             self.addresses.append(address)
             self.restarted_at.append(now())
 
+    def begin_outage(self) -> None:
+        cell = self._run.cell
+        is_freeze = cell.has("scorer-frozen") or cell.has("scorers-frozen")
+        for scorer in self._scorers if cell.loses_all_scorers else self._scorers[:1]:
+            scorer.signal(signal.SIGSTOP if is_freeze else signal.SIGKILL)
+
+    async def end_outage(self) -> None:
+        """Returns when all scorers are ready."""
+        for scorer in self._scorers:
+            scorer.signal(signal.SIGCONT)
+        await start_servers(self._scorers)
+
     def trusts(self) -> list[str]:
         """Of the ranks whose KV events the index has."""
         rows = ask(self._scorers[0].address, "/v1/endpoints").get("endpoints", [])
@@ -98,7 +113,7 @@ class Gateways:
                 predictions.count(predicted, cached)
 
     def save_views(self) -> None:
-        views = [(server, "/metrics", "metrics.txt") for server in self._servers]
+        views = [(server, "/metrics", "metrics.txt") for server in self.servers]
         views += [(scorer, "/v1/endpoints", "endpoints.json") for scorer in self._scorers]
         views += [(scorer, "/v1/savings", "savings.json") for scorer in self._scorers]
         views += [(gateway, DECISIONS_PATH, "decisions.json") for gateway in self._gateways]
@@ -106,7 +121,7 @@ class Gateways:
             (self._run.folder / f"{server.name}-{file}").write_text(call(server.address, path)[1])
 
     def stop(self) -> None:
-        for server in self._servers:
+        for server in self.servers:
             server.stop()
             shutil.rmtree(server.environment["TMPDIR"], ignore_errors=True)
 
@@ -131,7 +146,7 @@ class Gateways:
     def _plan_replicated(self) -> None:
         take = self.ports.take
         nodes = {number: take() for number in (1, 2, 3)}
-        scorers = [take(), take()]
+        scorers = self.scorer_addresses = [take(), take()]
         self._settings |= {"store.addresses": [*nodes.values()], "store.peers": nodes, "epp.scorers": scorers}
 
         for number, node in nodes.items():
@@ -150,7 +165,7 @@ class Gateways:
     def _add(self, role: str, number: int, *flags: str) -> Server:
         deployment = Deployment(self._run.kvatlas, self._run.folder, self._settings, {})
         server = replace(deployment.server(role, number, self.ports.take(), flags), has_own_session=False)
-        self._servers.append(server)
+        self.servers.append(server)
         return server
 
     def _are_engines_up(self) -> bool:
@@ -204,7 +219,8 @@ async def start_servers(servers: list[Server]) -> None:
     for server in servers:
         Path(server.environment["TMPDIR"]).mkdir(exist_ok=True)
         server.start()
-    await wait_until("the start of KVAtlas", lambda: all([*map(is_ready, servers)]))
+    names = ", ".join(server.name for server in servers)
+    await wait_until(f"the start of {names}", lambda: all([*map(is_ready, servers)]))
 
 
 async def drain(server: Server) -> None:

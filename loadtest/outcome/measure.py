@@ -18,8 +18,11 @@ from cells import FIRST_RANKS
 from clients import SYSTEM_PROMPTS, Chat, send_traffic, system_prompts
 from clock import EventLoop, LagMeter, SlowedClock, VirtualClock, now
 from cores import Core
+from cpu_time import CpuMeter
 from example import start_examples
-from gateways import Gateways
+from gateways import SETTLE_SECONDS, Gateways
+from llm_d_run import LlmDRun
+from namespace import enter_own_network
 from picks import ThroughPick
 from processes import Failure
 from prompts import message, text
@@ -27,8 +30,6 @@ from proxies import Proxy, start_envoy, start_scheduler
 from ranks import LeastLoaded, Rank
 from results import Join, Result, Run, Work
 
-# KVAtlas reads the engines' models and versions at this interval.
-SETTLE_SECONDS = 2
 # By then every chat has begun.
 FIRST_RESTART_SECONDS = 12
 # With `joining`. By then `rising` has half of its highest rate.
@@ -43,8 +44,11 @@ def measure(run: Run, cores: list[Core]) -> Result:
     gc.disable()
     # An exception from a signal handler can leave a task that the event loop awaits forever.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if run.has_llm_d:
+        # Its router listens on all interfaces, and needs the same ports at every engine.
+        enter_own_network()
 
-    clock = SlowedClock(run.slowdown) if run.kvatlas else VirtualClock()
+    clock = SlowedClock(run.slowdown) if run.is_real_time else VirtualClock()
     with asyncio.Runner(loop_factory=lambda: EventLoop(clock)) as runner:
         return runner.run(Measurement(run, cores).take())
 
@@ -55,9 +59,14 @@ class Measurement:
         self._result = Result(cache_blocks=sum(core.cache_config.num_gpu_blocks for core in cores))
         self._sent_at: list[float] = []
         self._proxies: list[Proxy] = []
+        self._cpu = CpuMeter()
+        self._llm_d: LlmDRun | None = None
 
         size = 2 if run.cell.has("ranks") else 1
-        self._ranks = [Rank(core, index % size, run.has_events, run.slowdown) for index, core in enumerate(cores)]
+        self._ranks = []
+        for index, core in enumerate(cores):
+            host = f"127.0.1.{index + 1}" if run.has_llm_d else None
+            self._ranks.append(Rank(core, index % size, run.has_events, run.slowdown, host))
         self._engines = [self._ranks[first : first + size] for first in range(0, len(cores), size)]
         self._ranks_per_engine = size
 
@@ -75,6 +84,9 @@ class Measurement:
                     await self._send_by_load()
                 case "pinned":
                     await self._send_traffic(Pinned(self._ranks))
+                case _ if self._run.has_llm_d:
+                    self._llm_d = LlmDRun(self._run, self._ranks, self._result, self._cpu)
+                    await self._llm_d.serve(self._send_traffic)
                 case _:
                     await self._send_through_kvatlas()
 
@@ -118,6 +130,7 @@ class Measurement:
 
             await gateways.start(len(self._first_ranks) if run.has_events else 0)
             copies = Copies(await self._start_callers(gateways, session, pool))
+            self._cpu.watch("kvatlas", *gateways.servers)
             await asyncio.sleep(SETTLE_SECONDS)
             result.trusts_at_start = await asyncio.to_thread(gateways.trusts)
 
@@ -154,7 +167,9 @@ class Measurement:
             case "pick":
                 return [ThroughPick(gateways.url, session, pool, self._result) for _ in numbers]
             case "envoy":
-                self._proxies.extend(start_envoy(run, number, gateways) for number in numbers)
+                for number in numbers:
+                    self._proxies.append(start_envoy(run, number, gateways.ports.take(), gateways.ext_proc))
+                self._cpu.watch("envoy", *self._proxies)
             case "scheduler":
                 self._proxies.extend(start_scheduler(run, number, gateways, pool) for number in numbers)
             case _:
@@ -186,15 +201,21 @@ class Measurement:
         async def send(chat: Chat) -> None:
             sent_at = now()
             self._sent_at.append(sent_at)
+            is_during_outage = self._llm_d and self._llm_d.has_outage_begun
             try:
-                ttfts.append(await caller.send(chat) - sent_at)
+                ttft = await caller.send(chat) - sent_at
+                ttfts.append(ttft)
                 response_times.append(now() - sent_at)
+                if is_during_outage:
+                    result.outage_ttfts.append(ttft)
             except Failure as failure:
                 result.failed_requests.append(str(failure))
 
         lag = LagMeter()
         metering = asyncio.create_task(lag.run())
+        self._cpu.reset()
         await send_traffic(self._run.cell.traffic, self._run.seed, send)
+        result.cpu_seconds = self._cpu.seconds()
         metering.cancel()
         if not ttfts:
             raise Failure(f"all requests failed. {result.failed_requests[0]}")

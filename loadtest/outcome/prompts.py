@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from functools import cache
+from itertools import chain
 from random import Random
 
 from tokenizers import Tokenizer
@@ -33,14 +34,19 @@ CHAT_TEMPLATE = r"""
 
 
 def render(messages: Sequence[Message]) -> list[int]:
-    """Reasoning stays in the prompt only until the user's next message. Each message is tokenized once."""
+    """Each message is tokenized once."""
+    return list(chain.from_iterable(map(encode, prompt_parts(messages))))
+
+
+def prompt_parts(messages: Sequence[Message]) -> list[str]:
+    """Reasoning stays in the prompt only until the user's next message."""
     last_user = max(index for index, one in enumerate(messages) if one["role"] == "user")
 
-    tokens = []
+    parts = []
     for index, one in enumerate(messages):
         content = one["content"].split(END_OF_REASONING)[-1] if index < last_user else one["content"]
-        tokens += encode(f"<|im_start|>{one['role']}\n{content}<|im_end|>\n")
-    return tokens + encode("<|im_start|>assistant\n")
+        parts.append(f"<|im_start|>{one['role']}\n{content}<|im_end|>\n")
+    return [*parts, "<|im_start|>assistant\n"]
 
 
 @cache

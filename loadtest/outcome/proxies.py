@@ -36,6 +36,9 @@ class Proxy:
                 command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
             )
 
+    def pid(self) -> int | None:
+        return self._process.pid if self._process.poll() is None else None
+
     async def wait_until_listening(self) -> None:
         await wait_until(f"a listener on {self.address}. The log is {self._log}", self._is_listening)
 
@@ -48,15 +51,18 @@ class Proxy:
         if self._process.poll() is not None:
             raise Failure(f"the proxy has ended. Its log is {self._log}")
 
-        host, port = self.address.split(":")
-        with socket.socket() as probe:
-            return probe.connect_ex((host, int(port))) == 0
+        return is_listening(self.address)
 
 
-def start_envoy(run: Run, number: int, gateways: Gateways) -> Proxy:
-    address = gateways.ports.take()
+def is_listening(address: str) -> bool:
+    host, port = address.split(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def start_envoy(run: Run, number: int, address: str, picker: str) -> Proxy:
     configuration = envoy_configuration()
-    for documented, used in [(GUIDE_LISTENER, address), (GUIDE_PICKER, gateways.ext_proc)]:
+    for documented, used in [(GUIDE_LISTENER, address), (GUIDE_PICKER, picker)]:
         if socket_address(documented) not in configuration:
             raise Failure(f"the guide's configuration of Envoy lacks `{socket_address(documented)}`")
         configuration = configuration.replace(socket_address(documented), socket_address(used))

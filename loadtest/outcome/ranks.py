@@ -11,6 +11,7 @@ from vllm.v1.engine import EngineCoreOutput
 
 from clock import now
 from cores import Core, Step
+from play_layout import MODEL
 from recordings import Json
 from results import Work
 
@@ -20,6 +21,24 @@ SEQUENCE_SECONDS = 0.001
 PREFILL_TOKEN_SECONDS = 0.0001
 # vLLM binds a free port of VLLM_HOST_IP, which is on loopback.
 FREE_PORT = "tcp://*:0"
+# Those of llm-d's guide. Its router expects the same ports on every engine's host.
+HTTP_PORT = 8000
+EVENTS_PORT = 5556
+REPLAY_PORT = 5559
+GAUGES = ["num_requests_running", "num_requests_waiting", "kv_cache_usage_perc"]
+
+
+class PodPublisher(ZmqEventPublisher):  # type: ignore[misc]
+    """Publishes as in llm-d's guide, with a loopback address in place of the pod's."""
+
+    def __init__(self, host: str) -> None:
+        topic = f"kv@{host}:{HTTP_PORT}@{MODEL}"
+        super().__init__(0, f"tcp://{host}:{EVENTS_PORT}", f"tcp://{host}:{REPLAY_PORT}", topic=topic)
+
+    @staticmethod
+    def _is_bind_endpoint(_: str) -> bool:
+        """vLLM would connect to an address without a wildcard."""
+        return True
 
 
 @dataclass
@@ -33,9 +52,11 @@ class Generation:
 
 
 class Rank:
-    def __init__(self, core: Core, number: int, has_events: bool, slowdown: int) -> None:
+    def __init__(self, core: Core, number: int, has_events: bool, slowdown: int, host: str | None) -> None:
+        """With a `host` of its own, the rank has fixed ports."""
         self.core = core
         self.number = number
+        self.host = host
         self.work = Work()
         # By the names of vLLM's metrics. As in vLLM, they change at the end of a step.
         self._counts: Counter[str] = Counter()
@@ -44,7 +65,9 @@ class Rank:
         self._later_token_seconds = 0.0
 
         self._slowdown = slowdown
-        self._publisher = ZmqEventPublisher(number, FREE_PORT, FREE_PORT) if has_events else None
+        self._publisher: ZmqEventPublisher | None = None
+        if has_events:
+            self._publisher = PodPublisher(host) if host else ZmqEventPublisher(number, FREE_PORT, FREE_PORT)
         self._names = map(str, itertools.count())
         self._open: dict[str, Generation] = {}
         self._has_work = asyncio.Event()
@@ -53,9 +76,10 @@ class Rank:
     def open_requests(self) -> int:
         return len(self._open)
 
-    def generate(self, prompt: list[int], reply: list[int]) -> Generation:
+    def generate(self, prompt: list[int], reply: list[int], is_transferred: bool = False) -> Generation:
         name = next(self._names)
-        self.core.add(name, prompt, reply)
+        self.core.add(name, prompt, reply, is_transferred)
+        self.work.transferred_requests += is_transferred
         self._open[name] = Generation(len(prompt))
         self._has_work.set()
         return self._open[name]
@@ -91,6 +115,7 @@ class Rank:
             self._publisher._event_queue.join()
             while len(self._publisher._buffer) > 1:
                 self._publisher._buffer.popleft()
+                self.work.expired_messages += 1
 
     def _finish(self, step: Step) -> None:
         for batch in step.batches:
@@ -106,11 +131,7 @@ class Rank:
 
         running, waiting = self.core.scheduler.get_request_counts()
         self._counts["iteration_tokens_total_count"] += 1
-        self._gauges = {
-            "num_requests_running": running,
-            "num_requests_waiting": waiting,
-            "kv_cache_usage_perc": self.core.scheduler.kv_cache_manager.usage,
-        }
+        self._gauges = dict(zip(GAUGES, [running, waiting, self.core.scheduler.kv_cache_manager.usage], strict=True))
 
     def _deliver(self, output: EngineCoreOutput) -> None:
         """Each output has one token."""

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
-from cells import Cell
+from cells import LLM_D_CALLERS, Cell
 from recordings import read_lines, write_lines
 from sources import Schedulers, caller_digest, digest, file_digest, measuring_code
 
@@ -26,6 +26,10 @@ class Work:
     evicted_blocks: int = 0
     # Of the rank's first request.
     first_cached_tokens: int = 0
+    # Those that a prefill engine has served too.
+    transferred_requests: int = 0
+    # Of KV events, which the replay has lost under traffic.
+    expired_messages: int = 0
 
 
 @dataclass
@@ -52,6 +56,24 @@ class Join:
 
 
 @dataclass
+class Routers:
+    """What the suite has seen of llm-d's routers."""
+
+    # By router, in the order of their start.
+    requests: list[int] = field(default_factory=list)
+    # Prompts that one engine held, and that a router with an index sent to another.
+    missed_probes: int = 0
+    # Under traffic, of the renderer or of `Score`.
+    failed_calls: int = 0
+    # How much later than planned a new router could take requests.
+    start_delay_seconds: float = 0
+    # In real seconds, from the scorers' readiness after an outage until the router had matches again.
+    recovery_seconds: float | None = None
+    # In real seconds, the mean time from a request's arrival at a router until its choice.
+    decision_seconds: float = 0
+
+
+@dataclass
 class Result:
     ranks: list[Work] = field(default_factory=list)
     # Of all ranks' GPUs.
@@ -63,12 +85,17 @@ class Result:
     requests_after_restarts: list[int] = field(default_factory=list)
     requests_by_copy: list[int] = field(default_factory=list)
     join: Join | None = None
+    routers: Routers = field(default_factory=Routers)
+    # Under traffic, by program.
+    cpu_seconds: dict[str, float] = field(default_factory=dict)
     predictions: Predictions = field(default_factory=Predictions)
     # The example logs one for each failed call of `Score`.
     warnings: list[str] = field(default_factory=list)
     trusts_at_start: list[str] = field(default_factory=list)
     trusts_at_end: list[str] = field(default_factory=list)
     ttft_seconds: float = 0
+    # Of the requests that were sent during an outage of scorers.
+    outage_ttfts: list[float] = field(default_factory=list)
     response_seconds: float = 0
     mean_lag_seconds: float = 0
     longest_lag_seconds: float = 0
@@ -88,14 +115,23 @@ class Run:
     schedulers: Schedulers
     cell: Cell
     seed: int
-    # `events`, `no-events` or a caller with a program, and `load` or `pinned` without.
+    # `events`, `no-events`, a caller, `load` or `pinned`.
     routing: str
+    # Unless the routing does without it.
     kvatlas: Path | None = None
     slowdown: int = 1
 
     @property
     def has_events(self) -> bool:
         return self.routing == "events" or self.has_caller
+
+    @property
+    def is_real_time(self) -> bool:
+        return bool(self.kvatlas) or self.has_llm_d
+
+    @property
+    def has_llm_d(self) -> bool:
+        return self.routing in LLM_D_CALLERS
 
     @property
     def has_caller(self) -> bool:
@@ -110,8 +146,9 @@ class Run:
     def folder(self) -> Path:
         method = digest(json.dumps([measuring_code(), self.cell.arguments], sort_keys=True).encode())
         caller = f"-{caller_digest(self.routing, self.schedulers)}" if self.has_caller else ""
-        program = f"-{file_digest(self.kvatlas)}-slowdown-{self.slowdown}" if self.kvatlas else ""
-        return self.root / method / self.cell.name / f"seed-{self.seed}" / f"{self.routing}{caller}{program}"
+        program = f"-{file_digest(self.kvatlas)}" if self.kvatlas else ""
+        clock = f"-slowdown-{self.slowdown}" if self.is_real_time else ""
+        return self.root / method / self.cell.name / f"seed-{self.seed}" / f"{self.routing}{caller}{program}{clock}"
 
     def result(self) -> Result | None:
         if not self._file.exists():
@@ -120,6 +157,7 @@ class Run:
         fields["ranks"] = [Work(**rank) for rank in fields["ranks"]]
         fields["predictions"] = Predictions(**fields["predictions"])
         fields["join"] = Join(**fields["join"]) if fields["join"] else None
+        fields["routers"] = Routers(**fields["routers"])
         return Result(**fields)
 
     def save(self, result: Result) -> None:
@@ -151,6 +189,12 @@ class Plan:
 
     def runs_at(self, cell: Cell, seed: int, slowdown: int) -> dict[str, Run]:
         run = partial(Run, self.root, self.schedulers, cell, seed)
+        if self.schedulers.llm_d:
+            programs = {"llm-d-kvatlas": self.kvatlas, "envoy": self.kvatlas}
+            runs = {name: run(name, programs.get(name), slowdown) for name in cell.callers}
+            # The suite's own balancer cannot disaggregate, and an outage has `llm-d-load` as its reference.
+            return runs if cell.has("disaggregated") or cell.outage else runs | {"load": run("load")}
+
         runs = {name: run(name, self.kvatlas, slowdown) for name in ("events", *cell.callers)}
         runs["load"] = run("load")
         if self.callers_only:

@@ -16,8 +16,10 @@ EXAMPLE = CLIENT / "examples/scheduler.py"
 ENVOY_GUIDE = REPOSITORY / "docs/guides/deploy/envoy.md"
 
 # A change to one of these files makes all kept results obsolete.
-MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/gateways
-    outcome/measure outcome/prompts outcome/ranks record/layouts record/vllm_engine record/vllm_worker""".split()
+MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/cpu_time
+    outcome/gateways outcome/measure outcome/prompts outcome/ranks record/layouts record/vllm_engine
+    record/vllm_worker""".split()
+LLM_D_CODE = "outcome/llm_d_config outcome/llm_d_routers outcome/llm_d_run outcome/proxies outcome/renderer".split()
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,8 @@ class Schedulers:
     example: Path
     # That of `--scheduler`, with its placeholders. It may be empty.
     command: str
+    # The program of `--llm-d`.
+    llm_d: Path | None
 
 
 def measuring_code() -> list[str]:
@@ -42,6 +46,8 @@ def caller_digest(caller: str, schedulers: Schedulers) -> str:
             parts = [code_digest("outcome/picks"), *client]
         case "envoy":
             parts = [code_digest("outcome/proxies"), ENVOY, envoy_configuration()]
+        case _ if schedulers.llm_d:
+            parts = [*map(code_digest, LLM_D_CODE), file_digest(schedulers.llm_d), ENVOY, envoy_configuration()]
         case _:
             files = named_files(schedulers.command)
             parts = [code_digest("outcome/proxies"), schedulers.command, *map(file_digest, files)]

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from statistics import fmean
 
 from cells import Cell
-from results import Plan, Predictions
+from results import Plan, Predictions, Result
 from validity import flaws
 
 # The most that a run with events may cost, as a multiple of a reference.
@@ -15,17 +15,19 @@ CLEAR_GAIN = 0.9
 NEAR_GATEWAY = 1.10
 
 
-class Row:
+class Means:
+    """Of one cell's runs."""
+
     def __init__(self, plan: Plan, cell: Cell) -> None:
         self.cell = cell
         by_seed = [plan.runs(cell, seed) for seed in plan.seeds]
-        self.slowdown = max(runs["events"].slowdown for runs in by_seed)
+        self.slowdown = max(run.slowdown for runs in by_seed for run in runs.values())
 
         # All by column. The mean of some seeds could not be compared with the other columns, and is left out.
         self.flaws: dict[str, list[str]] = {}
         self.tokens: dict[str, float] = {}
         self.seconds: dict[str, float] = {}
-        self.predictions: dict[str, list[Predictions]] = {}
+        self.results: dict[str, list[Result]] = {}
         for column in by_seed[0]:
             runs = [one_seed[column] for one_seed in by_seed]
             self.flaws[column] = [f"{run.folder}: {flaw}" for run in runs for flaw in flaws(run)]
@@ -34,8 +36,10 @@ class Row:
             if len(results) == len(runs):
                 self.tokens[column] = fmean(result.computed_tokens for result in results)
                 self.seconds[column] = fmean(result.response_seconds for result in results)
-                self.predictions[column] = [result.predictions for result in results]
+                self.results[column] = results
 
+
+class Row(Means):
     @property
     def is_ok(self) -> bool:
         return all(self.verdict(routing) == "ok" for routing in ("events", *self.cell.callers))
@@ -105,7 +109,7 @@ def caller_table(rows: list[Row]) -> str:
     for row in rows:
         for caller in ("events", *row.cell.callers):
             figures = caller_figures(row, caller) if caller in row.tokens else ["-"] * len(figure_headings)
-            shares = prediction_shares(row.predictions.get(caller, []))
+            shares = prediction_shares([result.predictions for result in row.results.get(caller, [])])
             # The other table judges the gateway.
             verdict = "" if caller == "events" else row.verdict(caller)
             lines.append([row.cell.name, caller, *figures, *shares, str(row.slowdown), verdict])

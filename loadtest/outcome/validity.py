@@ -10,6 +10,7 @@ SHARE_AFTER_RESTARTS_MIN = 0.1
 # Of the requests, before engines join and after that.
 SHARE_AROUND_JOIN_MIN = 0.05
 JOIN_DELAY_SECONDS_MAX = 3
+ROUTER_DELAY_SECONDS_MAX = 1
 
 
 def flaws(run: Run) -> Iterator[str]:
@@ -22,9 +23,11 @@ def flaws(run: Run) -> Iterator[str]:
         lags = f"{result.mean_lag_seconds:.3f} s on average and {result.longest_lag_seconds:.1f} s at most"
         yield f"lacked CPU time, and lagged by {lags}"
 
-    served = sum(rank.requests for rank in result.ranks)
+    served = sum(rank.requests - rank.transferred_requests for rank in result.ranks)
     if result.failed_requests:
-        yield f"{len(result.failed_requests)} requests failed. {result.failed_requests[0]}"
+        # In an outage, they are what the cell measures.
+        if not (run.cell.outage and run.kvatlas):
+            yield f"{len(result.failed_requests)} requests failed. {result.failed_requests[0]}"
     elif served != result.requests:
         yield f"{result.requests} requests were sent, but the engines served {served}"
 
@@ -35,7 +38,10 @@ def flaws(run: Run) -> Iterator[str]:
         yield from join_flaws(run, result)
     if run.kvatlas:
         yield from index_flaws(run, result)
+    if run.is_real_time:
         yield from idle_conditions(run, result)
+    if run.has_llm_d:
+        yield from llm_d_flaws(run, result)
 
 
 def join_flaws(run: Run, result: Result) -> Iterator[str]:
@@ -71,6 +77,31 @@ def index_flaws(run: Run, result: Result) -> Iterator[str]:
             yield "KVAtlas got all events of a warm engine"
     elif any(trust != "exact" for trust in result.trusts_at_start):
         yield "KVAtlas missed events of a cold engine"
+
+
+def llm_d_flaws(run: Run, result: Result) -> Iterator[str]:
+    """A mistake in the set-up of llm-d's own index would look like a win."""
+    cell, routers = run.cell, result.routers
+    if routers.missed_probes:
+        yield f"the index had no hit for {routers.missed_probes} prompts that an engine had just computed"
+    if routers.failed_calls and not cell.outage:
+        yield f"{routers.failed_calls} calls of the renderer or the scorer failed"
+
+    if min(routers.requests) < SHARE_AFTER_RESTARTS_MIN * result.requests:
+        yield f"a router got only {min(routers.requests)} of {result.requests} requests"
+    if routers.start_delay_seconds > ROUTER_DELAY_SECONDS_MAX:
+        yield f"the new router was {routers.start_delay_seconds:.1f} s late"
+    if cell.has("expired-replay") and not any(rank.expired_messages for rank in result.ranks):
+        yield "the replays lost no message"
+
+    if cell.has("disaggregated") and not any(rank.transferred_requests for rank in result.ranks):
+        yield "no request was disaggregated"
+
+    outage_requests = len(result.outage_ttfts) + len(result.failed_requests)
+    if cell.outage and outage_requests < SHARE_AFTER_RESTARTS_MIN * result.requests:
+        yield f"only {outage_requests} requests were sent during the outage"
+    if cell.loses_all_scorers and run.kvatlas and not routers.failed_calls:
+        yield "no call of the scorers failed"
 
 
 def idle_conditions(run: Run, result: Result) -> Iterator[str]:
