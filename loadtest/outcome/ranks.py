@@ -107,7 +107,8 @@ class Rank:
         if not self._publisher:
             return None
         config = self._publisher.get_publisher_config()
-        return {"enable_kv_cache_events": True, "endpoint": config.endpoint, "replay_endpoint": config.replay_endpoint}
+        sockets = {"endpoint": config.endpoint, "replay_endpoint": config.replay_endpoint}
+        return {"enable_kv_cache_events": True, "topic": config.topic, **sockets}
 
     def expire_replay(self) -> None:
         """Leaves only the newest message for replays, as if the engine had run for long."""
