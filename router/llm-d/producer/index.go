@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -27,6 +28,8 @@ type index struct {
 	metrics *metrics
 	// These limit the log to one line of each kind in logInterval.
 	failures, unknownEndpoints rate.Sometimes
+	// llm-d's metrics need a token by default, so the guide's check reads the log.
+	firstMatch sync.Once
 }
 
 // connect fails if a scorer shows that a setting is wrong. It succeeds if no scorer answers, so that
@@ -112,6 +115,10 @@ func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas
 			log.FromContext(ctx).Info("KVAtlas has no KV events of some endpoints for this model. If that lasts, run `kvatlas doctor`",
 				"endpoints", len(unknown), "first", unknown[0])
 		})
+	}
+	// The best result comes first.
+	if results := response.GetEndpoints(); len(results) > 0 && results[0].ReusableTokens > 0 {
+		i.firstMatch.Do(func() { log.FromContext(ctx).Info("KVAtlas has found its first cached prefix") })
 	}
 	return response
 }

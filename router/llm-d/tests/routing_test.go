@@ -50,6 +50,14 @@ func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 		})
 	}
 
+	t.Run("LogHasTheLineThatTheGuideNames", func(t *testing.T) {
+		r := newChat()
+		f.cache(t, 0, r)
+		p.send(t, r)
+
+		checkContains(t, p.log(), "KVAtlas has found its first cached prefix")
+	})
+
 	t.Run("SaltsAndAdaptersHaveCachesOfTheirOwn", func(t *testing.T) {
 		plain := newChat()
 		variants := []request{plain, plain.with(`"cache_salt": "tenant-a"`), plain.forModel(adapter)}
