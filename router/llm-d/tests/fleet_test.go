@@ -3,7 +3,9 @@ package tests
 import (
 	"context"
 	"fmt"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -15,7 +17,6 @@ import (
 const (
 	model       = "base"
 	adapter     = "tuned"
-	modelFolder = "../../../testdata/vllm/model"
 	token       = "0123456789abcdef0123456789abcdef01234567"
 	engineCount = 3
 	blockSize   = 16
@@ -41,6 +42,7 @@ type scorer struct {
 func startFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
 	const ranksMax = 2
 	first := freePorts(t, engineCount)
+	modelFolder := newModel(t)
 	f := &fleet{}
 	f.simulator = start(t, "KVATLAS_ENGINE_SIM", append(flags,
 		"--engines", fmt.Sprint(engineCount), "--listen", loopback(first), "--like=v0.32", "--speed=0",
@@ -132,6 +134,16 @@ func (f *fleet) parameters() string {
 	}
 	return fmt.Sprintf("scorers: [%s], serverName: %s, caFile: %q, tokenFile: %q",
 		strings.Join(addresses, ", "), f.access.ServerName, f.access.CAFile, f.access.TokenFile)
+}
+
+// newModel returns a folder with the shared test model, and a chat template that shows the tools.
+func newModel(t *testing.T) string {
+	template := newFile(t, "chat_template.jinja", `{% for tool in tools or [] %}{{ tool | tojson }}{% endfor %}`+
+		`{% for message in messages %}<|im_start|>{{ message.role }} {{ message.content }}<|im_end|>{% endfor %}`)
+
+	folder := filepath.Dir(template)
+	check(t, os.CopyFS(folder, os.DirFS("../../../testdata/vllm/model")))
+	return folder
 }
 
 func newCertificate(t *testing.T) (certificateFile, keyFile string) {

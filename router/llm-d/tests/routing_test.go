@@ -101,8 +101,9 @@ func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 func TestPrefixScorerPrefersTheLongestMatch(t *testing.T) {
 	t.Parallel()
 	f := startFleet(t, 2)
-	// A parser that the configuration lists is created before the plugin, and the default one after it.
-	p := f.startPicker(t, "\n- type: openai-parser"+f.plugin()+prefixScorer)
+	// llm-d creates plugins in the order of their names. So this parser exists before ours, unlike the default one.
+	p := f.startPicker(t, "\n- {type: openai-parser, name: early}"+f.plugin()+prefixScorer+
+		"\nrequestHandler: {parsers: [{pluginRef: early}]}")
 
 	for longest := range engineCount {
 		beginning, middle := newText(100), newText(100)
