@@ -45,7 +45,7 @@ pub use self::refusals::register;
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
 pub use self::revocable::RefusableBody;
 pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use crate::http::FailureReason;
 use crate::listener::ConnectionPeerIdentity;
 use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
@@ -339,7 +339,7 @@ impl ClientAuthenticator {
 /// Reloads the file until the list is dropped. The last valid list stays in use while the file is
 /// unreadable.
 async fn reload_clients(state: Weak<ClientAuthenticator>) {
-    let broken = Diagnoses::default();
+    let broken = FindingReporter::default();
     let mut was_blank = false;
     let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
     loop {
@@ -362,20 +362,20 @@ async fn reload_clients(state: Weak<ClientAuthenticator>) {
     }
 }
 
-fn unreadable(file: &Path, error: &ClientFileError) -> Diagnosis {
+fn unreadable(file: &Path, error: &ClientFileError) -> Finding {
     // The line number is part of the subject, so the next wrong line is logged as a new finding.
     let line = match error {
         ClientFileError::Line { line, .. } => format!(", line {line}"),
         ClientFileError::Read { .. } => String::new(),
     };
 
-    Diagnosis {
+    Finding {
         level: Level::Error,
-        part: Part::Setup,
+        kind: FindingKind::InvalidAccessFile,
         subject: format!("access.clients {}{line}", file.display()),
         seen: with_causes(error),
         expected: "a list of clients that can be read".to_owned(),
-        advice: "fix the file; it is reloaded automatically. Until then the previous clients keep \
+        fix: "fix the file; it is reloaded automatically. Until then the previous clients keep \
                  their permissions"
             .to_owned(),
     }
@@ -386,7 +386,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::diagnosis;
+    use crate::finding;
 
     #[tokio::test(start_paused = true)]
     async fn broken_clients_file_is_reported_and_previous_clients_stay_valid() {
@@ -402,7 +402,7 @@ mod tests {
         let clients = clients.await.unwrap();
 
         let found = || {
-            let mut found = diagnosis::current().into_iter();
+            let mut found = finding::current().into_iter();
             let found = found.find(|found| found.subject.contains(file.to_str().unwrap()));
             found.map(|found| found.subject)
         };

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::diagnosis::{self, Diagnosis};
+use crate::finding::{self, Finding};
 use crate::metrics::{CONTENT_TYPE, Metrics, Registry, plain_text};
 
 const OPENMETRICS_MEDIA_TYPE: &[u8] = b"application/openmetrics-text";
@@ -42,11 +42,11 @@ pub fn openapi(yaml: &'static str) -> Router {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ProcessReport {
     /// What is wrong with the process itself.
-    pub findings: Vec<Diagnosis>,
+    pub findings: Vec<Finding>,
 }
 
 async fn report_process() -> Json<ProcessReport> {
-    let findings = diagnosis::current();
+    let findings = finding::current();
     Json(ProcessReport { findings })
 }
 

@@ -24,7 +24,7 @@ pub use self::advice::TlsSettingNames;
 use self::checks::{CertificateCheckResults, CertificateUsage};
 pub use self::client::{ClientTlsPaths, TlsClient, read_system_authorities, system_authorities};
 pub use self::provider::crypto_provider;
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use crate::metrics::{Counters, Registry};
 use crate::reload::ReloadTimer;
 
@@ -140,9 +140,9 @@ struct WatchedFiles {
     /// The contents behind the certificate in use.
     contents: PemContents,
     /// Set while the files on disk are unusable.
-    unusable: Diagnoses,
+    unusable: FindingReporter,
     checks: CertificateCheckResults,
-    findings: Diagnoses,
+    findings: FindingReporter,
     reload_timer: ReloadTimer,
 }
 
@@ -216,14 +216,14 @@ impl ReloadingServerCertificate {
                 watched.unusable.clear();
                 self.current = acceptor.with_protocols(&self.protocols);
             }
-            Err(error) => watched.unusable.set(vec![watched.diagnosis(&error)]),
+            Err(error) => watched.unusable.set(vec![watched.finding(&error)]),
         }
         watched.findings.set(watched.checks.findings());
     }
 
     /// The faults of the certificate in use that clients will notice.
     #[must_use]
-    pub fn findings(&self) -> Vec<Diagnosis> {
+    pub fn findings(&self) -> Vec<Finding> {
         self.files
             .as_ref()
             .map_or_else(Vec::new, |files| files.checks.findings())
@@ -237,13 +237,13 @@ impl WatchedFiles {
     ) -> Result<(Acceptor, Self), TlsError> {
         let contents = files.read().await?;
         let (acceptor, checks) = files.parse(&contents)?;
-        let findings = Diagnoses::default();
+        let findings = FindingReporter::default();
         findings.set(checks.findings());
 
         let watched = Self {
             files: files.clone(),
             contents,
-            unusable: Diagnoses::default(),
+            unusable: FindingReporter::default(),
             checks,
             findings,
             reload_timer: ReloadTimer::new(reload_interval),
@@ -267,15 +267,15 @@ impl WatchedFiles {
         Ok(Some(acceptor))
     }
 
-    fn diagnosis(&self, error: &TlsError) -> Diagnosis {
+    fn finding(&self, error: &TlsError) -> Finding {
         let certificate = self.files.certificate.display();
-        Diagnosis {
+        Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::InvalidTlsFile,
             subject: format!("new files of certificate {certificate}"),
             seen: with_causes(error),
             expected: "a certificate and its key in PEM form".to_owned(),
-            advice: "fix the file; it is reloaded automatically. Until then the previous \
+            fix: "fix the file; it is reloaded automatically. Until then the previous \
                      certificate is in use"
                 .to_owned(),
         }

@@ -3,7 +3,7 @@
 # `critical` means that callers fail, or that the index has stopped following the engines. Such a rule
 # waits three minutes, because the pods of a first installation need up to two.
 #
-# `part` has the names and the order of the findings (common/server/src/diagnosis/order.rs), so a cause
+# `part` has the names and the order of the findings (common/server/src/finding/order.rs), so a cause
 # stands before its symptoms.
 #
 # Every picker sees the whole pool, and only its own requests. So a warning takes the worst picker: a sum

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::finding::FindingKind;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -25,90 +26,23 @@ const STALE_AFTER: Duration = Duration::from_secs(3600);
 /// The subject of the entry for a kind's findings beyond its capacity.
 const OTHERS: &str = "others";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum FindingKind {
-    /// The engine's hashes are not what algorithm, seed and version give.
-    HashMismatch,
-    /// In profile `engine`, the hashes differ and no first block has matched. Scorers lower the trust.
-    OtherHashes,
-    /// Two endpoints name the same first block differently.
-    HashesDiffer,
-    /// Blocks have another size than configured.
-    BlockSize,
-    /// Messages or events could not be read.
-    Unreadable,
-    /// The publisher of a connection's messages cannot be identified.
-    UnknownSource,
-    /// Messages were lost permanently.
-    Lost,
-    /// The store, or the ingestor itself, refuses the publisher or its connection.
-    Refused,
-    /// The engine's clock was set back while it ran.
-    ClockWentBack,
-    /// The engine's events do not say which prefix a block belongs to.
-    EngineTooOld,
-    /// An engine's replay socket does not deliver replays.
-    NoReplay,
-    /// No engine publishes at an address that the ingestor connects to.
-    NotConnected,
-    /// Two engines have one socket for their events or replays.
-    SharedSocket,
-    /// Two connections deliver different messages under one name.
-    SharedName,
-    /// Only some of an engine's data-parallel ranks publish to this ingestor.
-    RanksUnheard,
-    /// Offloaded blocks expire before their lifetime, for lack of memory to track them.
-    ExpiredEarly,
-    /// A message is longer than the ingestor accepts.
-    TooLarge,
-    /// Events of an offload tier are left out.
-    OddTier,
-}
-
-impl FindingKind {
-    /// Whether the finding is about past messages, which the index recovers from.
-    fn is_incident(self) -> bool {
-        matches!(
-            self,
-            Self::Lost | Self::Unreadable | Self::ClockWentBack | Self::OddTier
-        )
-    }
-
-    /// The name used in metrics.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::HashMismatch => "hash_mismatch",
-            Self::OtherHashes => "other_hashes",
-            Self::HashesDiffer => "hashes_differ",
-            Self::BlockSize => "block_size",
-            Self::Unreadable => "unreadable",
-            Self::UnknownSource => "unknown_source",
-            Self::Lost => "lost",
-            Self::Refused => "refused",
-            Self::ClockWentBack => "clock_went_back",
-            Self::EngineTooOld => "engine_too_old",
-            Self::NoReplay => "no_replay",
-            Self::NotConnected => "not_connected",
-            Self::SharedSocket => "shared_socket",
-            Self::SharedName => "shared_name",
-            Self::RanksUnheard => "ranks_unheard",
-            Self::ExpiredEarly => "expired_early",
-            Self::TooLarge => "too_large",
-            Self::OddTier => "odd_tier",
-        }
-    }
-}
+/// The kinds of findings about past messages, which the index recovers from.
+const INCIDENTS: [FindingKind; 4] = [
+    FindingKind::Lost,
+    FindingKind::Unreadable,
+    FindingKind::ClockWentBack,
+    FindingKind::OddTier,
+];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct CountedFinding {
     pub kind: FindingKind,
     /// The publisher (`cluster/address#rank`), or the remote address if the publisher is unknown.
     pub subject: String,
     /// The first observation.
     pub seen: String,
     pub expected: String,
-    pub advice: String,
+    pub fix: String,
     /// How often it was seen.
     pub count: u64,
 }
@@ -118,7 +52,7 @@ pub struct Finding {
 pub struct FindingText {
     pub seen: String,
     pub expected: String,
-    pub advice: String,
+    pub fix: String,
 }
 
 /// All findings, one per subject and kind. Clones share them.
@@ -132,9 +66,9 @@ pub struct Findings {
 #[derive(Debug, Default)]
 struct KindFindings {
     /// Each with the time when it was last seen.
-    by_subject: BTreeMap<String, (Finding, Instant)>,
+    by_subject: BTreeMap<String, (CountedFinding, Instant)>,
     /// One entry for all findings beyond the capacity.
-    others: Option<Finding>,
+    others: Option<CountedFinding>,
     log: LogRateLimit,
 }
 
@@ -150,10 +84,10 @@ impl Findings {
 
     /// All findings, ordered by kind and subject.
     #[must_use]
-    pub fn list(&self) -> Vec<Finding> {
+    pub fn list(&self) -> Vec<CountedFinding> {
         let mut by_kind = self.by_kind.lock();
         for (kind, known) in by_kind.iter_mut() {
-            if kind.is_incident() {
+            if INCIDENTS.contains(kind) {
                 known.drop_stale(Instant::now());
             }
         }
@@ -197,25 +131,33 @@ impl Findings {
         let FindingText {
             seen,
             expected,
-            advice,
+            fix,
         } = describe();
         if let Some(not_logged) = not_logged {
             let kind = kind.as_str();
-            tracing::warn!(kind, subject, seen, expected, advice, not_logged, "finding");
+            tracing::warn!(
+                kind,
+                subject,
+                seen,
+                expected,
+                advice = fix,
+                not_logged,
+                "finding"
+            );
         }
 
-        let finding = Finding {
+        let finding = CountedFinding {
             kind,
             subject: subject.to_owned(),
             seen,
             expected,
-            advice,
+            fix,
             count: 1,
         };
         if fits {
             known.by_subject.insert(subject.to_owned(), (finding, now));
         } else if known.others.is_none() {
-            known.others = Some(Finding {
+            known.others = Some(CountedFinding {
                 subject: OTHERS.to_owned(),
                 seen: format!("{subject}: {}", finding.seen),
                 ..finding
@@ -292,7 +234,7 @@ mod tests {
         FindingText {
             seen: seen.to_owned(),
             expected: String::new(),
-            advice: String::new(),
+            fix: String::new(),
         }
     }
 

@@ -57,7 +57,7 @@ pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use compat::claims_route;
 pub use expiry::{ExpiryTracker, StoredPublishers};
-pub use findings::{Finding, FindingKind, FindingText, Findings};
+pub use findings::{CountedFinding, FindingText, Findings};
 pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
 pub use monitor::IngestorMonitor;

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::finding::FindingKind;
 use proto_model::Endpoint;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::plan::{Subscription, SubscriptionPlan, left_to_others, names};
 use self::unheard_ranks::ranks_unheard;
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::FindingText;
 use crate::lease::EngineOwnerLeases;
 use crate::monitor::IngestorMonitor;
 use crate::pool_engine::{FollowedPool, PoolEngine};

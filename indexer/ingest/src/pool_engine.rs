@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use common_server::diagnosis::Level;
+use common_server::finding::Level;
 use proto_model::Publisher;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

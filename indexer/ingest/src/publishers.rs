@@ -17,12 +17,13 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::finding::FindingKind;
 use proto_model::{Batch, IngestorId, Outcome, Publisher};
 use tokio::time::Instant;
 
 use crate::address::TcpAddress;
 use crate::append::BatchLimits;
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::FindingText;
 use crate::lease::LeaseKeeper;
 use crate::order::{LeaseCrossCheckVerdict, ReplayEnd, Work};
 use crate::random::HashState;
@@ -479,7 +480,7 @@ impl Publishers {
                 stream.publisher
             ),
             expected: format!("at most {limit} publishers{whose}"),
-            advice: "raise ingest.publishers, or restrict access to the port".to_owned(),
+            fix: "raise ingest.publishers, or restrict access to the port".to_owned(),
         };
         let findings = &self.context.findings;
         findings.add(FindingKind::Refused, &full.subject, describe);

@@ -14,13 +14,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_server::finding::FindingKind;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::decode::parse_live;
-use crate::findings::{FindingKind, FindingText, Findings};
+use crate::findings::{FindingText, Findings};
 use crate::metrics::IngestMetrics;
 use crate::network::{self, Socket};
 use crate::translate::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
@@ -105,7 +106,7 @@ fn describe_full_socket(limit: usize) -> FindingText {
     FindingText {
         seen: format!("engines are refused, because {limit} are connected"),
         expected: "a connection for each rank of each engine".to_owned(),
-        advice: "raise ingest.connections and the limit on open files, or run more ingestors"
+        fix: "raise ingest.connections and the limit on open files, or run more ingestors"
             .to_owned(),
     }
 }
@@ -222,7 +223,7 @@ impl ReceiveContext {
             let describe = || FindingText {
                 seen: format!("{error}; the connection was closed"),
                 expected: "messages within ingest.message_bytes".to_owned(),
-                advice: "raise ingest.message_bytes".to_owned(),
+                fix: "raise ingest.message_bytes".to_owned(),
             };
             self.findings.add(FindingKind::TooLarge, &subject, describe);
         }
@@ -357,7 +358,7 @@ impl Receiver<'_> {
                 self.reject("frame", || FindingText {
                     seen: error.to_string(),
                     expected: "3 frames: topic, sequence, payload".to_owned(),
-                    advice: "point only the engines' KV event publishers at this socket".to_owned(),
+                    fix: "point only the engines' KV event publishers at this socket".to_owned(),
                 });
                 return None;
             }
@@ -380,7 +381,7 @@ impl Receiver<'_> {
                     ),
                     expected: "topic kv@<ip[:port]>@<model>, or an identity for the socket"
                         .to_owned(),
-                    advice:
+                    fix:
                         "set the engine's KVEventsConfig.topic, or configure the socket's identity"
                             .to_owned(),
                 });

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use common_server::finding::{FindingKind, Part};
 use serde::{Deserialize, Serialize};
 
-use crate::findings::Finding;
+use crate::findings::CountedFinding;
 use crate::monitor::IngestorMonitor;
 use crate::pool_engine::{EngineCondition, PoolEngine};
 use crate::publishers::PublisherStatusSnapshot;
@@ -38,8 +39,16 @@ pub struct ReportedFinding {
     /// What was seen first.
     pub seen: String,
     pub expected: String,
-    pub advice: String,
+    #[serde(rename = "advice")]
+    pub fix: String,
     pub count: u64,
+}
+
+impl ReportedFinding {
+    #[must_use]
+    pub fn kind(&self) -> FindingKind {
+        FindingKind::named(&self.kind, Part::Events)
+    }
 }
 
 /// One publisher as its ingestor sees it.
@@ -121,13 +130,13 @@ impl IngestReport {
 }
 
 impl ReportedFinding {
-    fn of(finding: Finding) -> Self {
+    fn of(finding: CountedFinding) -> Self {
         Self {
             kind: finding.kind.as_str().to_owned(),
             subject: finding.subject,
             seen: finding.seen,
             expected: finding.expected,
-            advice: finding.advice,
+            fix: finding.fix,
             count: finding.count,
         }
     }

@@ -31,10 +31,11 @@ mod unknown_fields;
 
 use std::sync::Arc;
 
+use common_server::finding::FindingKind;
 use parking_lot::Mutex;
 use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 
-use crate::findings::{FindingKind, Findings};
+use crate::findings::Findings;
 use crate::metrics::IngestMetrics;
 use crate::translate::pending::PendingMessage;
 use engine::{KeySpaceInterner, ObservedEngineBehavior};

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::BoxFuture;
 use indexer_store::fsync::slow_disk;
 use tokio::time::{Instant, sleep};
@@ -23,14 +23,9 @@ use crate::types::NodeId;
 
 const GUIDE: &str = "docs/guides/operate/store.md";
 
+// Scorers of 0.5.0 recognise the findings about absent members by these two texts.
 const EXPECTED_ALL: &str = "all nodes of the store: with fewer, it may stop at the next loss";
 const EXPECTED_MAJORITY: &str = "more than half of the nodes";
-
-/// Whether the finding says that members are absent. A node that is itself cut off says so of all others.
-#[must_use]
-pub fn reports_absent_members(finding: &Diagnosis) -> bool {
-    [EXPECTED_ALL, EXPECTED_MAJORITY].contains(&finding.expected.as_str())
-}
 
 /// Periodically checks all members from one of them. Never returns.
 pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
@@ -45,7 +40,7 @@ pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
 }
 
 /// The nodes of `store.peers` that have never been members. Only the leader's list admits nodes.
-fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
+fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Finding> {
     let node = &store.node;
     if !node.cluster.leads() {
         return Vec::new();
@@ -55,14 +50,13 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
     let mut peers = node.cluster.peers();
     peers.retain(|id, _| !is_member(*id) && !node.machine.was_removed(*id));
 
-    let finding = |(id, address)| Diagnosis {
+    let finding = |(id, address)| Finding {
         level: Level::Warning,
-        part: Part::Store,
+        kind: FindingKind::StoreNodeUnjoined,
         subject: format!("store node {id} at {address}"),
         seen: "store.peers names it, but it has not joined the store".to_owned(),
         expected: "each node of store.peers as a member".to_owned(),
-        advice: "read the node's log; if there is no such node, delete it from store.peers"
-            .to_owned(),
+        fix: "read the node's log; if there is no such node, delete it from store.peers".to_owned(),
     };
     peers.into_iter().map(finding).collect()
 }
@@ -70,8 +64,11 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Diagnosis> {
 /// This process's findings about the members of one store. They end when this is dropped.
 #[derive(Default)]
 pub struct MemberFindings {
-    diagnoses: Diagnoses,
-    previous_subjects: BTreeSet<String>,
+    reporter: FindingReporter,
+    /// The kind and the subject of everything that the last update has found.
+    found_before: BTreeSet<(FindingKind, String)>,
+    /// The part of `found_before` that is reported.
+    reported: BTreeSet<(FindingKind, String)>,
     /// Since when nothing has listened at a member's address.
     vacant_since: BTreeMap<NodeId, Instant>,
 }
@@ -82,18 +79,27 @@ impl MemberFindings {
 
     /// Reports only what two updates in a row have found, because a restarting node misses one.
     /// `of_settings` are the findings about configured nodes that are no members.
-    pub fn update(&mut self, status: &ClusterStatus, of_settings: Vec<Diagnosis>) {
+    pub fn update(&mut self, status: &ClusterStatus, of_settings: Vec<Finding>) {
         let mut found = diagnose(status, &self.down_members(status));
         found.extend(slow_disks(status));
         found.extend(of_settings);
-        let subjects = found
-            .iter()
-            .map(|finding| finding.subject.clone())
-            .collect();
+        let id = |finding: &Finding| (finding.kind, finding.subject.clone());
+        let found_before =
+            std::mem::replace(&mut self.found_before, found.iter().map(id).collect());
+        found.retain(|finding| found_before.contains(&id(finding)));
 
-        found.retain(|finding| self.previous_subjects.contains(&finding.subject));
-        self.diagnoses.set(found);
-        self.previous_subjects = subjects;
+        // The lost majority names each absent node. A node's earlier finding stays, since it is not resolved.
+        if found
+            .iter()
+            .any(|finding| finding.kind == FindingKind::StoreNoMajority)
+        {
+            found.retain(|finding| {
+                finding.kind != FindingKind::StoreNodeAbsent || self.reported.contains(&id(finding))
+            });
+        }
+
+        self.reported = found.iter().map(id).collect();
+        self.reporter.set(found);
     }
 
     /// The members at whose address nothing listens, unless that may be a former address.
@@ -144,7 +150,7 @@ pub fn member_state(status: &ClusterStatus, member: &MemberStatus) -> String {
     }
 }
 
-fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
+fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
     let mut answering = status
         .nodes
         .iter()
@@ -170,21 +176,21 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Diagnosis> {
         found.push(lost_majority(status, &absent, down));
     }
     for (member, reason) in absent {
-        let advice = if !down.contains(&member.node_id) {
-            advice_unless_down(status, member)
+        let fix = if !down.contains(&member.node_id) {
+            fix_unless_down(status, member)
         } else if has_lost_majority {
             "start it again".to_owned()
         } else {
             let id = member.node_id;
             format!("start it again; if it is lost for good: kvatlas store remove {id} --at {at}")
         };
-        found.push(Diagnosis {
+        found.push(Finding {
             level: Level::Warning,
-            part: Part::Store,
+            kind: FindingKind::StoreNodeAbsent,
             subject: subject(member),
             seen: reason,
             expected: EXPECTED_ALL.to_owned(),
-            advice,
+            fix,
         });
     }
     found
@@ -204,13 +210,13 @@ fn has_leader(status: &ClusterStatus) -> bool {
         || present_members(status).any(|(_, node)| node.role == Role::Leader && node.ready)
 }
 
-fn slow_disks(status: &ClusterStatus) -> impl Iterator<Item = Diagnosis> {
+fn slow_disks(status: &ClusterStatus) -> impl Iterator<Item = Finding> {
     present_members(status).filter_map(|(member, node)| {
         slow_disk(&subject(member), Duration::from_millis(node.fsync_ms))
     })
 }
 
-fn advice_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
+fn fix_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
     if is_empty(member) {
         return format!(
             "it joins by itself if it has store.peers and the store has a leader; otherwise see \
@@ -263,7 +269,7 @@ fn lost_majority(
     status: &ClusterStatus,
     absent: &[(&MemberStatus, String)],
     down: &[NodeId],
-) -> Diagnosis {
+) -> Finding {
     let addresses: Vec<_> = status
         .nodes
         .iter()
@@ -275,17 +281,17 @@ fn lost_majority(
         seen += &format!("; {}: {reason}", subject(member));
     }
 
-    Diagnosis {
+    Finding {
         level: Level::Error,
-        part: Part::Store,
+        kind: FindingKind::StoreNoMajority,
         subject: format!("store {}", addresses.join(", ")),
         seen,
         expected: EXPECTED_MAJORITY.to_owned(),
-        advice: majority_advice(status, down),
+        fix: majority_fix(status, down),
     }
 }
 
-fn majority_advice(status: &ClusterStatus, down: &[NodeId]) -> String {
+fn majority_fix(status: &ClusterStatus, down: &[NodeId]) -> String {
     let voters = || status.nodes.iter().filter(|member| member.voter);
     let remaining = voters().filter(|member| !down.contains(&member.node_id) && !is_empty(member));
     let may_have_majority = remaining.count() > voters().count() / 2;
@@ -365,10 +371,34 @@ mod tests {
             (whole, false),
         ] {
             found.update(&status(Some(1), reasons), Vec::new());
-            let mut current = common_server::diagnosis::current().into_iter();
+            let mut current = common_server::finding::current().into_iter();
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);
         }
+    }
+
+    #[test]
+    fn lost_majority_adds_no_finding_for_each_node_that_it_names() {
+        let mut found = MemberFindings::default();
+        let mut reported_after = |status: ClusterStatus| {
+            found.update(&status, Vec::new());
+            found.update(&status, Vec::new());
+            Vec::from_iter(found.reported.iter().map(|(kind, _)| *kind))
+        };
+        let (majority, absent) = (FindingKind::StoreNoMajority, FindingKind::StoreNodeAbsent);
+
+        assert_eq!(
+            reported_after(status(None, ["refused", "refused", ""])),
+            [majority]
+        );
+        assert_eq!(
+            reported_after(status(Some(3), ["refused", "", ""])),
+            [absent]
+        );
+        assert_eq!(
+            reported_after(status(None, ["refused", "refused", ""])),
+            [majority, absent]
+        );
     }
 
     #[test]
@@ -410,7 +440,7 @@ mod tests {
         assert!(states.eq(["silent", "without leader", "silent"]));
 
         let command = "--node-id 2 --advertise store-2:7400";
-        assert!(found[0].advice.contains(command), "{}", found[0].advice);
+        assert!(found[0].fix.contains(command), "{}", found[0].fix);
     }
 
     #[test]
@@ -430,18 +460,18 @@ mod tests {
         );
     }
 
-    /// All advice after the store has had this status for `time`.
-    async fn advice_after(time: Duration, status: &ClusterStatus) -> String {
+    /// All fix after the store has had this status for `time`.
+    async fn fixes_after(time: Duration, status: &ClusterStatus) -> String {
         let mut findings = MemberFindings::default();
         findings.down_members(status);
         sleep(time).await;
 
         let found = diagnose(status, &findings.down_members(status));
-        found.into_iter().map(|finding| finding.advice).collect()
+        found.into_iter().map(|finding| finding.fix).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn advice_never_starts_removes_or_recovers_a_node_that_may_be_healthy() {
+    async fn fix_never_starts_removes_or_recovers_a_node_that_may_be_healthy() {
         let slow = "no response within 2000 ms";
         let mut moved = status(None, ["", "", "refused"]);
         moved.nodes[1].node.as_mut().unwrap().node_id = 3;
@@ -458,17 +488,17 @@ mod tests {
                 status(None, ["", "refused", "refused"]),
             ),
         ] {
-            let advice = advice_after(time, &status).await;
+            let fix = fixes_after(time, &status).await;
 
-            assert!(!advice.is_empty(), "{case}");
+            assert!(!fix.is_empty(), "{case}");
             for word in ["start", "remove", "recover"] {
-                assert!(!advice.contains(word), "{case}: {advice}");
+                assert!(!fix.contains(word), "{case}: {fix}");
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn advice_has_the_commands_for_nodes_that_stay_down_or_have_lost_their_data() {
+    async fn fix_has_the_commands_for_nodes_that_stay_down_or_have_lost_their_data() {
         let one_down = status(Some(1), ["", "", "refused"]);
         let mut two_empty = status(None, ["", "", ""]);
         for member in &mut two_empty.nodes[1..] {
@@ -478,8 +508,8 @@ mod tests {
         }
 
         for (status, command) in [(one_down, "store remove 3"), (two_empty, "--node-id 1")] {
-            let advice = advice_after(DNS_DELAY_MAX, &status).await;
-            assert!(advice.contains(command), "{advice}");
+            let fix = fixes_after(DNS_DELAY_MAX, &status).await;
+            assert!(fix.contains(command), "{fix}");
         }
     }
 

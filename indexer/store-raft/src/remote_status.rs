@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part, with_causes};
+use common_server::finding::{Finding, FindingKind, Level, with_causes};
 use common_server::tls::TlsClient;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
@@ -73,7 +73,7 @@ impl StatusClient {
     }
 
     /// The configured addresses that are no member's, and at which nothing answers.
-    pub async fn diagnose_addresses(&self, status: &ClusterStatus) -> Vec<Diagnosis> {
+    pub async fn diagnose_addresses(&self, status: &ClusterStatus) -> Vec<Finding> {
         // An address may be another name of a silent member, which has its own finding.
         if status.nodes.iter().any(|member| member.node.is_none()) {
             return Vec::new();
@@ -95,19 +95,19 @@ pub(crate) fn best_of(statuses: Vec<ClusterStatus>) -> Option<ClusterStatus> {
     statuses.into_iter().max_by_key(quality)
 }
 
-async fn diagnose_address(client: &AdminClient) -> Option<Diagnosis> {
+async fn diagnose_address(client: &AdminClient) -> Option<Finding> {
     let reason = match timeout(REPLY_TIMEOUT, client.status()).await {
         Ok(answer) => with_causes(&answer.err()?),
         Err(_) => "no answer in time".to_owned(),
     };
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Store,
+        kind: FindingKind::StoreAddressUnused,
         subject: format!("store address {}", client.address),
         seen: format!("it leads to no node of the store: {reason}"),
         expected: "a node at each address, because a starting process knows only these".to_owned(),
-        advice: "check that a node runs there, or correct store.addresses (--store) and restart"
+        fix: "check that a node runs there, or correct store.addresses (--store) and restart"
             .to_owned(),
     })
 }

@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_store::WARNING_PERCENT;
 use redis::Script;
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ pub(crate) async fn make_room(link: &MasterLink, keys: &RedisKeyNames) -> Result
 
 #[derive(Default)]
 pub(crate) struct MemoryWarningReporter {
-    diagnoses: Diagnoses,
+    reporter: FindingReporter,
     /// The latest usage that called for a warning, and its time.
     peak: Option<(ServerMemory, Instant)>,
 }
@@ -49,11 +49,11 @@ impl MemoryWarningReporter {
             .and_then(|memory| self.finding(memory, prefix));
         let policy = server.eviction_policy.as_deref();
         let eviction = policy.map(|policy| eviction_finding(policy, prefix));
-        self.diagnoses
+        self.reporter
             .set(usage.into_iter().chain(eviction).collect());
     }
 
-    fn finding(&mut self, memory: ServerMemory, prefix: &str) -> Option<Diagnosis> {
+    fn finding(&mut self, memory: ServerMemory, prefix: &str) -> Option<Finding> {
         if memory.used_bytes >= memory.max_bytes / 100 * WARNING_PERCENT {
             self.peak = Some((memory, Instant::now()));
         }
@@ -62,14 +62,19 @@ impl MemoryWarningReporter {
             return None;
         }
 
-        let (level, condition) = if memory.used_bytes >= memory.max_bytes / 100 * FULL_PERCENT {
-            (Level::Error, "is full")
+        let (level, kind, condition) = if memory.used_bytes >= memory.max_bytes / 100 * FULL_PERCENT
+        {
+            (Level::Error, FindingKind::RedisFull, "is full")
         } else {
-            (Level::Warning, "is short of memory")
+            (
+                Level::Warning,
+                FindingKind::RedisNearlyFull,
+                "is short of memory",
+            )
         };
-        Some(Diagnosis {
+        Some(Finding {
             level,
-            part: Part::Store,
+            kind,
             subject: "memory of Redis".to_owned(),
             seen: format!(
                 "the Redis with the prefix {prefix} {condition}: it has used {} MiB, and maxmemory is {} MiB",
@@ -77,27 +82,27 @@ impl MemoryWarningReporter {
                 peak.max_bytes >> 20
             ),
             expected: format!("less than {WARNING_PERCENT} % of maxmemory in use"),
-            advice: "raise Redis's maxmemory, or move other data to another server".to_owned(),
+            fix: "raise Redis's maxmemory, or move other data to another server".to_owned(),
         })
     }
 }
 
-fn eviction_finding(policy: &str, prefix: &str) -> Diagnosis {
+fn eviction_finding(policy: &str, prefix: &str) -> Finding {
     let risk = if policy.starts_with("volatile-") {
         "a checkpoint then evicts other data that has a TTL, and processes of 0.4.0 or older cannot finish one"
     } else {
         "that can destroy the index"
     };
 
-    Diagnosis {
+    Finding {
         level: Level::Warning,
-        part: Part::Setup,
+        kind: FindingKind::RedisEviction,
         subject: "eviction policy of Redis".to_owned(),
         seen: format!(
             "the Redis with the prefix {prefix} has maxmemory-policy {policy}, so it evicts keys when it is full; {risk}"
         ),
         expected: "maxmemory-policy noeviction".to_owned(),
-        advice:
+        fix:
             "set maxmemory-policy noeviction on the server, or in the managed service's parameters"
                 .to_owned(),
     }

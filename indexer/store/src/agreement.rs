@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub struct ConfigurationOffer {
 pub struct AgreementFindings {
     own: ConfigurationOffer,
     started: Instant,
-    diagnoses: Diagnoses,
+    reporter: FindingReporter,
 }
 
 impl AgreementFindings {
@@ -50,7 +50,7 @@ impl AgreementFindings {
         Self {
             own,
             started: Instant::now(),
-            diagnoses: Diagnoses::default(),
+            reporter: FindingReporter::default(),
         }
     }
 
@@ -60,7 +60,7 @@ impl AgreementFindings {
         if self.own.keeps_format() || self.started.elapsed() >= AGREED_WITHIN {
             found.extend(self.own.format_finding(Rules::of(in_force)));
         }
-        self.diagnoses.set(found);
+        self.reporter.set(found);
     }
 }
 
@@ -91,14 +91,14 @@ impl ConfigurationOffer {
         self.rules < Rules::NEWEST
     }
 
-    fn format_finding(self, in_force: Rules) -> Option<Diagnosis> {
+    fn format_finding(self, in_force: Rules) -> Option<Finding> {
         let missing = match in_force {
             Rules::FIRST | Rules::SECOND => "learning, leases and shared drains are off",
             Rules::THIRD => "learning is off",
             Rules::FOURTH => "every lost message begins a check that drops blocks in use",
             _ => return None,
         };
-        let (cause, advice) = if self.keeps_format() {
+        let (cause, fix) = if self.keeps_format() {
             (
                 "store.keep_format is set",
                 "once you will not roll back, remove store.keep_format from all processes",
@@ -110,9 +110,9 @@ impl ConfigurationOffer {
             )
         };
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Setup,
+            kind: FindingKind::OldStoreFormat,
             subject: STORE_FORMAT.to_owned(),
             seen: format!(
                 "{missing}: the store stays at rules version {}, because {cause}",
@@ -122,23 +122,23 @@ impl ConfigurationOffer {
                 "version {}, with which the index recovers from missed events",
                 Rules::NEWEST.0
             ),
-            advice: advice.to_owned(),
+            fix: fix.to_owned(),
         })
     }
 
     /// A finding if the store holds more than this process is set to.
-    fn limit_finding(self, blocks_in_force: Option<u64>) -> Option<Diagnosis> {
+    fn limit_finding(self, blocks_in_force: Option<u64>) -> Option<Finding> {
         let blocks = blocks_in_force.filter(|blocks| *blocks > self.blocks)?;
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Setup,
+            kind: FindingKind::StoreBlocksDiffer,
             subject: "store.blocks".to_owned(),
             seen: format!(
                 "{} in this process, but the store applies {blocks}, the highest of its processes",
                 self.blocks
             ),
             expected: "one value in all processes of the store".to_owned(),
-            advice: "set store.blocks alike everywhere, and restart one process at a time".into(),
+            fix: "set store.blocks alike everywhere, and restart one process at a time".into(),
         })
     }
 }
@@ -205,22 +205,22 @@ pub fn configuring(configuration: Configuration, is_restored: bool) -> Batch {
 
 /// Raises the finding that this process's copy of `store` differed and is loaded again.
 pub fn report_divergence(store: &str, revision: Revision) {
-    let diagnoses = Diagnoses::default();
-    diagnoses.set(vec![Diagnosis {
+    let reporter = FindingReporter::default();
+    reporter.set(vec![Finding {
         level: Level::Warning,
-        part: Part::Index,
+        kind: FindingKind::IndexDiverged,
         subject: format!("the copy of {store}"),
         seen: format!(
             "its hash differed at revision {}, so it is loaded again: the store went back, or a copy was computed otherwise",
             revision.0
         ),
         expected: "equal copies at one revision".to_owned(),
-        advice: "none if data was put back, or store.blocks differed before an upgrade; otherwise check this machine's memory, and report a bug".to_owned(),
+        fix: "none if data was put back, or store.blocks differed before an upgrade; otherwise check this machine's memory, and report a bug".to_owned(),
     }]);
 
     tokio::spawn(async move {
         tokio::time::sleep(INCIDENT_SHOWN).await;
-        diagnoses.clear();
+        reporter.clear();
     });
 }
 

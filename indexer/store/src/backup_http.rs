@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use common_server::process_client::ProcessHttpClient;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use common_server::metrics::{Histogram, Registry, exponential_histogram};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -143,10 +143,10 @@ impl Drop for FsyncTimer<'_> {
 
 /// The finding about the disk of `owner`, if its `typical` fsync is slow.
 #[must_use]
-pub fn slow_disk(owner: &str, typical: Duration) -> Option<Diagnosis> {
-    (typical >= SLOW_FSYNC).then(|| Diagnosis {
+pub fn slow_disk(owner: &str, typical: Duration) -> Option<Finding> {
+    (typical >= SLOW_FSYNC).then(|| Finding {
         level: Level::Warning,
-        part: Part::Store,
+        kind: FindingKind::StoreSlowDisk,
         subject: format!("disk of {owner}"),
         seen: format!(
             "the disk is slow: a write with its fsync takes {} ms",
@@ -156,7 +156,7 @@ pub fn slow_disk(owner: &str, typical: Duration) -> Option<Diagnosis> {
             "less than {} ms, because an event is indexed only when it is durable",
             SLOW_FSYNC.as_millis()
         ),
-        advice: "give the volume more IOPS or throughput, or move other writers off its disk; see \
+        fix: "give the volume more IOPS or throughput, or move other writers off its disk; see \
                  docs/guides/operate/store.md#slow-disks"
             .to_owned(),
     })

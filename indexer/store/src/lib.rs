@@ -50,5 +50,5 @@ pub use settings::{
 };
 pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};
 pub use watched_state::{
-    FreshnessConfirmations, STORE_FULL, WatchedState, WatchedStateStats, register_state_metrics,
+    FreshnessConfirmations, WatchedState, WatchedStateStats, register_state_metrics,
 };

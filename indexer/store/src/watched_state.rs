@@ -41,7 +41,6 @@ pub use self::confirmations::FreshnessConfirmations;
 use self::feed::{DeltaFeed, SharedState};
 pub use self::metrics::register_state_metrics;
 use self::ring::RingLookup;
-pub use self::usage::STORE_FULL;
 use crate::agreement::{configuring, negotiate};
 use crate::capacity::MemoryCapacity;
 use crate::clocks::{steady_ms, system_clock};

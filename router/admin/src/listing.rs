@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::ops::Not;
 
 use common_engine::EngineKind;
-use common_server::diagnosis::Level;
+use common_server::finding::Level;
 use router_monitor::EngineState;
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use axum::response::Json;
 use axum::routing::{get, post};
 use common_server::access::Caller;
-use common_server::diagnosis::Level;
+use common_server::finding::Level;
 use ipnet::IpNet;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};

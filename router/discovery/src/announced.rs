@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use ipnet::IpNet;
 
 use self::remembered::RememberedEngines;
@@ -44,7 +44,7 @@ pub struct AnnouncedEngines {
     remembered: RememberedEngines,
     /// The publishers that the previous update refused.
     refused: BTreeSet<String>,
-    diagnoses: Diagnoses,
+    reporter: FindingReporter,
 }
 
 impl AnnouncedEngines {
@@ -55,7 +55,7 @@ impl AnnouncedEngines {
             pool,
             trusted,
             refused: BTreeSet::new(),
-            diagnoses: Diagnoses::default(),
+            reporter: FindingReporter::default(),
         }
     }
 
@@ -92,14 +92,14 @@ impl AnnouncedEngines {
         engines.extend(self.remembered.engines_behind(silent_hosts, now));
         self.pool.announce(engines);
 
-        self.diagnoses
+        self.reporter
             .set(Vec::from_iter(self.diagnose_silent(silent_hosts)));
         self.remembered.save().await;
         new_refusals
     }
 
     /// The finding for silent connections whose hosts have no known engine.
-    fn diagnose_silent(&self, silent_hosts: &[IpAddr]) -> Option<Diagnosis> {
+    fn diagnose_silent(&self, silent_hosts: &[IpAddr]) -> Option<Finding> {
         let listed_hosts: BTreeSet<IpAddr> = self
             .pool
             .list()
@@ -113,15 +113,15 @@ impl AnnouncedEngines {
 
         let first = unknown_hosts.first()?;
         let count = unknown_hosts.len();
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Engines,
+            kind: FindingKind::EngineUnannounced,
             subject: "announced endpoints".to_owned(),
             seen: format!(
                 "{count} engines are connected and silent, one from {first}; they get no requests"
             ),
             expected: "an event, whose topic has the engine's address".to_owned(),
-            advice:
+            fix:
                 "send each engine a prompt of a block or more directly, or name it with --endpoint"
                     .to_owned(),
         })

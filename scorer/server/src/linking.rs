@@ -28,7 +28,7 @@ mod search;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::Diagnoses;
+use common_server::finding::FindingReporter;
 use futures::future::{BoxFuture, select_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -66,7 +66,7 @@ pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, (
         routes,
         search: Arc::default(),
         asked_at: None,
-        findings: Diagnoses::default(),
+        findings: FindingReporter::default(),
     };
     Box::pin(linker.run())
 }
@@ -81,7 +81,7 @@ struct OrphanBlockLinker {
     search: Arc<Mutex<AncestorSearch>>,
     /// When a question was last open.
     asked_at: Option<Instant>,
-    findings: Diagnoses,
+    findings: FindingReporter,
 }
 
 /// The answers on their way to one store.

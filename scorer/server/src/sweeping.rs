@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{CacheSize, tokens_in_blocks};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::{BoxFuture, select_all};
 use proto_model::{Command, Incarnation, LearningPhase, Medium, OverfullMedium, Publisher, Sweep};
 use scorer_replica::{KnownPublisher, ReplicaContent, Replicas};
@@ -42,12 +42,12 @@ pub fn sweep_stale_entries(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'s
     };
 
     Box::pin(async move {
-        let diagnoses = Diagnoses::default();
+        let reporter = FindingReporter::default();
         let mut reported = Vec::new();
         loop {
             let found = sweeper.sweep_stores(&engines).await;
             if found != reported {
-                diagnoses.set(found.clone());
+                reporter.set(found.clone());
                 reported = found;
             }
             wait_for_growth(&engines.replicas).await;
@@ -82,7 +82,7 @@ struct OverfullCache {
 
 impl StaleEntrySweeper {
     /// Returns the findings.
-    async fn sweep_stores(&mut self, engines: &Engines) -> Vec<Diagnosis> {
+    async fn sweep_stores(&mut self, engines: &Engines) -> Vec<Finding> {
         let mut found = Vec::new();
         for (store, replica) in engines.replicas.iter().enumerate() {
             let overfull = find_overfull(engines, &replica.content());
@@ -153,16 +153,16 @@ impl StaleEntrySweeper {
         }
     }
 
-    fn stale_entries_without_loss(&self) -> Option<Diagnosis> {
+    fn stale_entries_without_loss(&self) -> Option<Finding> {
         let (address, ExcessWithoutLoss { excess, .. }) = self.without_loss.first_key_value()?;
         let others = match self.without_loss.len() - 1 {
             0 => String::new(),
             count => format!(". Likewise for {count} more"),
         };
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Events,
+            kind: FindingKind::ExcessBlocks,
             subject: "more blocks than fit".to_owned(),
             seen: format!(
                 "the index listed more blocks of {address} than the {} that fit, although no KV events \
@@ -170,7 +170,7 @@ impl StaleEntrySweeper {
                 excess.fits
             ),
             expected: "a removal for every block that an engine announces".to_owned(),
-            advice: "the engine probably announces blocks again when it reuses them, as vLLM does for \
+            fix: "the engine probably announces blocks again when it reuses them, as vLLM does for \
                      requests with kv_cache_report_mode: full. Set reports_reuse for its model. Until \
                      then, KVAtlas removes these blocks late"
                 .to_owned(),
@@ -178,10 +178,10 @@ impl StaleEntrySweeper {
     }
 }
 
-fn cannot_sweep(overfull: &OverfullCache, failure: &str) -> Diagnosis {
-    Diagnosis {
+fn cannot_sweep(overfull: &OverfullCache, failure: &str) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Events,
+        kind: FindingKind::ScorerCannotWrite,
         subject: "evicted blocks".to_owned(),
         seen: format!(
             "the index lists more blocks of {} than the {} that fit, and this scorer cannot have them \
@@ -189,9 +189,8 @@ fn cannot_sweep(overfull: &OverfullCache, failure: &str) -> Diagnosis {
             overfull.sweep.publisher, overfull.excess.fits
         ),
         expected: "a scorer that may write to a store of the newest format".to_owned(),
-        advice:
-            "let a scorer write to the store, as it does to record routes, and finish any upgrade"
-                .to_owned(),
+        fix: "let a scorer write to the store, as it does to record routes, and finish any upgrade"
+            .to_owned(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use common_server::config::{decode_text, entries, read_bounded, read_text};
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use common_server::tls::{TlsSettingNames, crypto_provider, system_authorities};
 use futures::future::BoxFuture;
 use proto_api::v1::index_client::IndexClient;

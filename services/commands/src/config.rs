@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
 use common_server::config::{ValidationErrors, to_yaml};
-use common_server::diagnosis::Diagnosis;
+use common_server::finding::Finding;
 use common_server::tls::{ClientTlsPaths, ReloadingServerCertificate, TlsClient, TlsSource};
 use router_decision::PickerSettings;
 use router_discovery::{ENDPOINTS_MAX, EndpointLists, follow_files};
@@ -170,8 +170,7 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         );
         results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
-    let as_note =
-        |found: &Diagnosis| format!("{}: {}; {}", found.subject, found.seen, found.advice);
+    let as_note = |found: &Finding| format!("{}: {}; {}", found.subject, found.seen, found.fix);
     notes.extend(findings.iter().map(as_note).collect::<BTreeSet<_>>());
     notes.extend(unreadable_key_files(config));
     notes.extend(unreadable_peer_authorities(config).await);
@@ -185,7 +184,7 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
     Ok(errors.into_result()?)
 }
 
-async fn client_certificate_findings(config: &Config) -> Vec<Diagnosis> {
+async fn client_certificate_findings(config: &Config) -> Vec<Finding> {
     let mut findings = config.store.source().client_tls().findings().await;
     for source in &config.scorer.stores {
         findings.extend(source.client_tls().findings().await);

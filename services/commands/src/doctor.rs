@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use common_server::diagnosis::{Diagnosis, Level, put_causes_first, summarize};
+use common_server::finding::{Finding, Level, put_causes_first, summarize};
 use proto_api::v1::{EndpointInfo, StatsRequest, StatsResponse};
 use services_overview::{
     AnswerScope, ClusterDiagnosticSnapshot, EngineCoverage, FindingsAnswer, FleetLearningProgress,
@@ -177,7 +177,7 @@ fn note(args: &DoctorArgs, answer: &FindingsAnswer) -> Option<String> {
 }
 
 /// `shown` are the answer's findings, or their summary.
-fn as_text(answer: &FindingsAnswer, shown: &[Diagnosis]) -> String {
+fn as_text(answer: &FindingsAnswer, shown: &[Finding]) -> String {
     let mut text: String = shown.iter().map(format_finding).collect();
     if answer.findings.len() > shown.len() {
         text += "Findings with the same fix are merged. `kvatlas doctor --all` lists each.\n";
@@ -272,17 +272,22 @@ fn format_learning(learning: &FleetLearningProgress) -> String {
     text
 }
 
-fn format_finding(diagnosis: &Diagnosis) -> String {
-    let level = match diagnosis.level {
+fn format_finding(finding: &Finding) -> String {
+    let level = match finding.level {
         Level::Warning => "warning",
         Level::Error => "error",
     };
+    let kind = finding
+        .kind
+        .name()
+        .map(|name| format!("  kind:     {name}\n"));
     format!(
-        "{level}: {}\n  seen:     {}\n  expected: {}\n  fix:      {}\n\n",
-        escaped(&diagnosis.subject),
-        escaped(&diagnosis.seen),
-        escaped(&diagnosis.expected),
-        escaped(&diagnosis.advice)
+        "{level}: {}\n  seen:     {}\n  expected: {}\n  fix:      {}\n{}\n",
+        escaped(&finding.subject),
+        escaped(&finding.seen),
+        escaped(&finding.expected),
+        escaped(&finding.fix),
+        kind.unwrap_or_default()
     )
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use common_server::config::{MAX_FILE_BYTES, Sources, entries, from_home, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 use futures::future::BoxFuture;
 use router_discovery::PoolView;
@@ -63,8 +63,8 @@ struct Reloader {
     roles: watch::Sender<Arc<Config>>,
     /// Why the file is refused.
     refusal: Option<String>,
-    refusal_finding: Diagnoses,
-    unapplied_findings: Diagnoses,
+    refusal_finding: FindingReporter,
+    unapplied_findings: FindingReporter,
 }
 
 impl ConfigFile {
@@ -103,8 +103,8 @@ impl ConfigFile {
             policy,
             roles,
             refusal: None,
-            refusal_finding: Diagnoses::default(),
-            unapplied_findings: Diagnoses::default(),
+            refusal_finding: FindingReporter::default(),
+            unapplied_findings: FindingReporter::default(),
         });
         Box::pin(reloader.run(ReloadTimer::new(RELOAD_INTERVAL)))
     }
@@ -269,17 +269,16 @@ impl Reloader {
         }
 
         // Only a new finding is logged.
-        self.refusal_finding = Diagnoses::default();
-        self.refusal_finding.set(vec![Diagnosis {
+        self.refusal_finding = FindingReporter::default();
+        self.refusal_finding.set(vec![Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::InvalidConfiguration,
             subject: format!("configuration {}", self.file.path.display()),
             seen: reason.clone(),
             expected: "a complete file without mistakes".to_owned(),
-            advice:
-                "fix the file before the process restarts; it is reloaded automatically. Until \
+            fix: "fix the file before the process restarts; it is reloaded automatically. Until \
                      then the previous settings stay in effect"
-                    .to_owned(),
+                .to_owned(),
         }]);
         self.refusal = Some(reason);
     }
@@ -287,13 +286,13 @@ impl Reloader {
     /// The findings omit the values, because a URL may have a password.
     fn report_unapplied(&self, needing_restart: &[String], overridden: &[String]) {
         let path = self.file.path.display();
-        let finding = |setting: &str, reason: &str, remedy: &str| Diagnosis {
+        let finding = |setting: &str, reason: &str, remedy: &str| Finding {
             level: Level::Warning,
-            part: Part::Setup,
+            kind: FindingKind::SettingNotApplied,
             subject: format!("setting {setting}"),
             seen: format!("it has changed in {path}, but {reason}"),
             expected: "the same value in the file and in the process".to_owned(),
-            advice: format!("{remedy}, or undo the change"),
+            fix: format!("{remedy}, or undo the change"),
         };
 
         let mut findings = Vec::new();

@@ -311,8 +311,9 @@ paths:
               schema:
                 type: object
                 properties:
-                  findings: &diagnoses {type: array, items: {type: object,
+                  findings: &findings {type: array, items: {type: object,
                     properties: {level: &level {enum: [warning, error]},
+                      kind: {type: string, description: "A name from docs/reference/findings.md. A finding of another release may have none"},
                       part: {enum: [setup, store, processes, engines, models, peers, index, events, calls, readiness, unknown]},
                       subject: *text, seen: *text, expected: *text, advice: *text}}}
                   processes: &processes
@@ -321,7 +322,7 @@ paths:
                     items:
                       type: object
                       properties: {name: *text, role: *text, version: *text, state: {enum: [starting, ready, not ready, stopping, reconnecting, left, vanished, replaced]},
-                        started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *diagnoses}
+                        started_at_ms: *count, gone_seconds: *countOrNull, ingests: *flag, pools: *texts, findings: *findings}
                   index: {type: [object, "null"], properties: {endpoints: *count, models: {type: array, items: {type: object, properties: {name: *text, commit: *text}}},
                     peers: &peerSummaries {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, models: *texts, caveat: *text, age_ms: *count, keys: *count, best_matches: *count}}},
                     trust: {type: array, items: {type: object, properties: {trust: *trust, trust_reason: *trustReason, meaning: *text, endpoints: *count}}}}}
@@ -347,8 +348,8 @@ paths:
               schema:
                 type: object
                 properties:
-                  findings: *diagnoses
-                  merged_findings: *diagnoses
+                  findings: *findings
+                  merged_findings: *findings
                   engines: &members {type: array, items: {type: object, properties: {name: *text, address: *text, state: *text, models: *texts, disagreement: *text, cluster: *text}}}
                   has_pool: {type: boolean, description: A picker is known. Otherwise the engines are those of the index and of the ingestors' pools}
                   missing_engines: {type: integer, description: "The engines whose KV events should reach the index, and do not"}
@@ -406,7 +407,7 @@ paths:
       tags: [every process]
       operationId: process
       summary: What is wrong with the process itself
-      responses: {"200": {description: The findings, content: {application/json: {schema: {type: object, properties: {findings: *diagnoses}}}}}, default: *error}
+      responses: {"200": {description: The findings, content: {application/json: {schema: {type: object, properties: {findings: *findings}}}}}, default: *error}
   /v1/ports:
     get:
       tags: [every process]

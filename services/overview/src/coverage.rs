@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, some_names};
+use common_server::finding::{Finding, Level, some_names};
 use indexer_ingest::IngestReport;
 use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
@@ -143,7 +143,7 @@ impl EngineCoverage {
         engines.filter(|engine| engine.fault().is_some())
     }
 
-    pub(crate) fn findings(&self) -> impl Iterator<Item = Diagnosis> {
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         self.unindexed.iter().filter_map(UnindexedEngine::finding)
     }
 
@@ -225,7 +225,7 @@ impl UnindexedEngine {
         }
     }
 
-    fn finding(&self) -> Option<Diagnosis> {
+    fn finding(&self) -> Option<Finding> {
         Some(self.fault()?.finding(&self.name, self.address))
     }
 }

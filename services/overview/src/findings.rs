@@ -24,9 +24,8 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use common_server::admin::UnmetReadinessCondition;
-use common_server::diagnosis::{Diagnosis, Level, Part, put_causes_first};
+use common_server::finding::{Finding, FindingKind, Level, put_causes_first};
 use indexer_ingest::IngestReport;
-use indexer_store::STORE_FULL;
 use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
 use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
@@ -70,7 +69,7 @@ pub struct ClusterDiagnosticSnapshot {
     pub index: Option<(Vec<EndpointInfo>, StatsResponse)>,
     pub ingestors: Vec<Arc<IngestReport>>,
     /// What processes say of themselves.
-    pub of_processes: Vec<Diagnosis>,
+    pub of_processes: Vec<Finding>,
     pub pool: Option<PoolListing>,
     /// The pool is empty, and callers of `Pick` are to bring its engines.
     pub awaits_candidates: bool,
@@ -141,7 +140,7 @@ impl ClusterDiagnosticSnapshot {
 }
 
 /// All findings, with the causes first. They are not merged.
-pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
+pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Finding> {
     let departures = evidence.departures();
 
     let mut found = Vec::new();
@@ -166,27 +165,19 @@ pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Diagnosis> {
     let missing = evidence.coverage.findings();
     found.extend(missing.filter(|finding| !down.contains(&finding.subject)));
 
-    // Every process waits for the store, or for a scorer that does.
-    let explains_waiting = |finding: &Diagnosis| {
-        finding.level == Level::Error && matches!(finding.part, Part::Store | Part::Index)
-    };
-    if found.iter().any(explains_waiting) {
-        found.retain(|finding| finding.part != Part::Readiness);
-    }
-
     put_causes_first(&mut found);
     found
 }
 
 /// What is wrong with one scorer's replicas and models.
-pub fn examine_scorer(stats: &StatsResponse) -> Vec<Diagnosis> {
+pub fn examine_scorer(stats: &StatsResponse) -> Vec<Finding> {
     let mut found = scorer::index(stats);
     found.extend(scorer::models(stats));
     found
 }
 
 /// What is wrong with the pools as wholes. The findings about their endpoints are the cluster's.
-pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Diagnosis> {
+pub(crate) fn of_pools(picker: &PickerPools) -> Vec<Finding> {
     let pools = &picker.pools;
     let mut found = examine_pool_problems(&picker.problems);
 
@@ -206,7 +197,7 @@ fn examine_publishers(
     endpoints: &[EndpointInfo],
     stats: &StatsResponse,
     departures: &Departures,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     // A gateway that only forwards to other clusters needs no events, nor does a picker before its first call.
     let has_heard_events = endpoints.iter().any(|endpoint| endpoint.incarnation > 0);
     let needs_no_events = evidence.awaits_candidates
@@ -233,7 +224,7 @@ fn examine_publishers(
     let is_store_full = evidence
         .of_processes
         .iter()
-        .any(|finding| finding.subject.starts_with(STORE_FULL));
+        .any(|finding| finding.kind == FindingKind::StoreFull);
     let mut context = ingestors::publisher_context(reports, stats.left_out > 0 || is_store_full);
     context.is_scorer_stale = stats.state() == ReplicaState::Stale;
     context.live_stores = stores_in_state(stats, ReplicaState::Live);
@@ -259,16 +250,15 @@ fn has_only_peers(pool: &PoolListing) -> bool {
 }
 
 /// The finding for an unmet condition of a process's readiness.
-pub fn not_ready(waiting: UnmetReadinessCondition) -> Diagnosis {
-    Diagnosis {
+pub fn not_ready(waiting: UnmetReadinessCondition) -> Finding {
+    Finding {
         level: Level::Error,
-        part: Part::Readiness,
+        kind: FindingKind::NotReady,
         subject: waiting.name,
         seen: format!("not ready: {}", waiting.reason),
         expected: "every part of the process ready".to_owned(),
-        advice:
-            "see the process's log, and docs/guides/operate/troubleshooting.md#a-pod-is-not-ready"
-                .to_owned(),
+        fix: "see the process's log, and docs/guides/operate/troubleshooting.md#a-pod-is-not-ready"
+            .to_owned(),
     }
 }
 
@@ -301,6 +291,28 @@ mod tests {
                 is_planned
             );
         }
+    }
+
+    #[test]
+    fn full_index_does_not_hide_why_a_process_is_not_ready() {
+        let full = StatsResponse {
+            state: ReplicaState::Live.into(),
+            left_out: 1,
+            ..Default::default()
+        };
+        let mut of_processes = vec![not_ready(UnmetReadinessCondition {
+            name: "store".to_owned(),
+            reason: "the store has not answered yet".to_owned(),
+        })];
+        of_processes.extend(examine_scorer(&full));
+
+        let found = examine(&ClusterDiagnosticSnapshot {
+            of_processes,
+            ..ClusterDiagnosticSnapshot::default()
+        });
+
+        let kinds = Vec::from_iter(found.iter().map(|finding| finding.kind));
+        assert_eq!(kinds, [FindingKind::IndexFull, FindingKind::NotReady]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use common_live::LiveViewMember;
 use common_server::admin::Readiness;
-use common_server::diagnosis::{self, Diagnosis};
+use common_server::finding::{self, Finding};
 use common_server::metrics::Metrics;
 use common_server::tls::{RejectedHandshakes, rejected_handshakes};
 use indexer_ingest::{IngestReport, IngestorMonitor};
@@ -134,7 +134,7 @@ impl Overview {
         }
         found.extend(self.diagnose_links());
         found.extend(readiness.waiting.into_iter().map(not_ready));
-        found.extend(diagnosis::current());
+        found.extend(finding::current());
         if let Some(listed) = pools {
             found.extend(findings::of_pools(&listed.pools));
         }
@@ -156,7 +156,7 @@ impl Overview {
     }
 
     /// What is wrong with this process's streams to the scorers of `epp.scorers`.
-    fn diagnose_links(&self) -> Vec<Diagnosis> {
+    fn diagnose_links(&self) -> Vec<Finding> {
         let Some(member) = &self.parts.member else {
             return Vec::new();
         };
@@ -354,7 +354,7 @@ impl Overview {
                         gauges.set_missing(&evidence.coverage);
                     }
                 }
-                diagnosis::count_in_all(diagnosis::summarize(&examine(&evidence)).len());
+                finding::count_in_all(&examine(&evidence));
             }
         }
     }

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::clients::{Client, Clients};
 use super::jwt::JwtClaims;
 use super::{Denied, digest};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level};
 use crate::long_waits::LongWaitLimiter;
 
 /// Finds the service account that a token belongs to, as `NAMESPACE/NAME`; `None` if there is none.
@@ -59,7 +59,7 @@ pub struct TokenReviewCache {
     listed: TokenReviewLimiter,
     unlisted: TokenReviewLimiter,
     renewals: Semaphore,
-    failure: Diagnoses,
+    failure: FindingReporter,
 }
 
 /// The first reviews of new tokens.
@@ -110,7 +110,7 @@ impl TokenReviewCache {
             listed: queue(),
             unlisted: queue(),
             renewals: Semaphore::new(CONCURRENT_RENEWALS_MAX),
-            failure: Diagnoses::default(),
+            failure: FindingReporter::default(),
         })
     }
 
@@ -200,13 +200,13 @@ impl TokenReviewCache {
     }
 
     fn report(&self, seen: String) {
-        self.failure.set(vec![Diagnosis {
+        self.failure.set(vec![Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::TokenReviewFailing,
             subject: "service accounts of access.clients".to_owned(),
             seen,
             expected: "Kubernetes reviews their tokens".to_owned(),
-            advice: "check the API server, and give this process a service account with the \
+            fix: "check the API server, and give this process a service account with the \
                      cluster role system:auth-delegator (the chart's access.serviceAccounts). \
                      Until then new tokens are refused, and accepted ones pass until they expire, \
                      for an hour at most"

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use crate::config::{entries, read_text};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level};
 use crate::reload::RELOAD_INTERVAL;
 
 /// The longest file of keys. It is enough for a million keys.
@@ -65,7 +65,7 @@ pub struct TokenFile {
     setting: &'static str,
     path: PathBuf,
     last: Mutex<CachedToken>,
-    unreadable: Diagnoses,
+    unreadable: FindingReporter,
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl TokenFile {
             setting,
             path,
             last: Mutex::default(),
-            unreadable: Diagnoses::default(),
+            unreadable: FindingReporter::default(),
         }
     }
 
@@ -104,7 +104,7 @@ impl TokenFile {
                 self.unreadable.clear();
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => self.unreadable.set(vec![self.diagnosis(&error)]),
+            Err(error) => self.unreadable.set(vec![self.finding(&error)]),
         }
         last.header.clone()
     }
@@ -133,14 +133,14 @@ impl TokenFile {
         })
     }
 
-    fn diagnosis(&self, error: &io::Error) -> Diagnosis {
-        Diagnosis {
+    fn finding(&self, error: &io::Error) -> Finding {
+        Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::InvalidAccessFile,
             subject: format!("{} {}", self.setting, self.path.display()),
             seen: error.to_string(),
             expected: "a file with a key on its first line".to_owned(),
-            advice: "fix the file; it is reloaded automatically. Until then the previous token is \
+            fix: "fix the file; it is reloaded automatically. Until then the previous token is \
                      sent"
                 .to_owned(),
         }
@@ -156,7 +156,7 @@ fn read_header(path: &Path) -> io::Result<HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnosis;
+    use crate::finding;
 
     #[test]
     fn the_last_token_is_sent_while_its_file_is_broken() {
@@ -177,7 +177,7 @@ mod tests {
             let header = token.header();
 
             assert_eq!(header.as_ref().map(|header| header.to_str().unwrap()), sent);
-            let mut found = diagnosis::current().into_iter();
+            let mut found = finding::current().into_iter();
             assert_eq!(found.any(|found| found.subject == subject), is_broken);
         }
     }

@@ -16,7 +16,7 @@ use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::audit::AUDIT;
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level};
 use crate::metrics::{Counter, Registry};
 
 /// The name of the events that mark a gap.
@@ -141,7 +141,7 @@ impl LogQueue {
 
     /// Keeps a finding while lines are dropped. The writer cannot, because it is blocked then.
     pub(super) async fn report_drops(self) {
-        let findings = Diagnoses::default();
+        let findings = FindingReporter::default();
         let mut reported = 0;
         let mut reported_at = tokio::time::Instant::now();
 
@@ -159,22 +159,22 @@ impl LogQueue {
         }
     }
 
-    fn finding(&self, dropped: u64) -> Diagnosis {
+    fn finding(&self, dropped: u64) -> Finding {
         let audit = self.0.dropped_audit_lines.get();
         let cause = match self.0.state.lock().error {
             Some(error) => format!("standard error cannot be written ({error})"),
             None => "standard error is not read fast enough".to_owned(),
         };
 
-        Diagnosis {
+        Finding {
             level: Level::Warning,
-            part: Part::Setup,
+            kind: FindingKind::LogDropped,
             subject: "log".to_owned(),
             seen: format!(
                 "{cause}; {dropped} lines were dropped since the start, {audit} of them audit lines"
             ),
             expected: "every line is written".to_owned(),
-            advice: "check the log collector and its disk, or log less with --log-level \
+            fix: "check the log collector and its disk, or log less with --log-level \
                      warn,kvatlas_audit=info"
                 .to_owned(),
         }

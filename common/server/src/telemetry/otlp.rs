@@ -21,7 +21,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::settings::OtlpSettings;
 use super::{QUIET_TARGETS, TelemetryError};
-use crate::diagnosis::{self, Diagnoses, Diagnosis};
+use crate::finding::{self, Finding, FindingReporter};
 
 /// How long flushing spans may delay the exit.
 pub const MAX_FLUSH_TIME: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ pub(super) fn provider(
 
     let exporter = FailureReportingExporter {
         exporter: exporter(endpoint)?,
-        findings: Diagnoses::default(),
+        findings: FindingReporter::default(),
     };
     let mut provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
@@ -87,7 +87,7 @@ fn exporter(endpoint: String) -> Result<SpanExporter, TelemetryError> {
 #[derive(Debug)]
 struct FailureReportingExporter<E> {
     exporter: E,
-    findings: Diagnoses,
+    findings: FindingReporter,
 }
 
 impl<E: trace::SpanExporter> trace::SpanExporter for FailureReportingExporter<E> {
@@ -96,13 +96,13 @@ impl<E: trace::SpanExporter> trace::SpanExporter for FailureReportingExporter<E>
 
         match &exported {
             Ok(()) => self.findings.clear(),
-            Err(error) => self.findings.set(vec![Diagnosis {
-                level: diagnosis::Level::Warning,
-                part: diagnosis::Part::Setup,
+            Err(error) => self.findings.set(vec![Finding {
+                level: finding::Level::Warning,
+                kind: finding::FindingKind::TracesDropped,
                 subject: "traces".to_owned(),
                 seen: format!("spans are dropped, because their export failed: {error}"),
                 expected: "a collector that accepts OTLP over gRPC".to_owned(),
-                advice: "check the collector, and its address in telemetry.otlp.endpoint or \
+                fix: "check the collector, and its address in telemetry.otlp.endpoint or \
                          OTEL_EXPORTER_OTLP_ENDPOINT"
                     .to_owned(),
             }]),
@@ -208,13 +208,13 @@ mod tests {
     #[tokio::test]
     async fn otlp_collector_is_a_finding_while_exports_fail() {
         let is_found = || {
-            diagnosis::current()
+            finding::current()
                 .iter()
                 .any(|found| found.subject == "traces")
         };
         let mut diagnosed = FailureReportingExporter {
             exporter: Collector { is_up: false },
-            findings: Diagnoses::default(),
+            findings: FindingReporter::default(),
         };
 
         diagnosed.export(Vec::new()).await.unwrap_err();

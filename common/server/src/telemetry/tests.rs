@@ -2,7 +2,7 @@ use std::sync::{Arc, Mutex};
 
 use super::*;
 use crate::audit::AUDIT;
-use crate::diagnosis;
+use crate::finding;
 use crate::metrics::Metrics;
 
 /// A log that stays in memory.
@@ -246,7 +246,7 @@ fn log_flush_waits_for_writer_until_timeout() {
 #[tokio::test(start_paused = true)]
 async fn dropped_lines_are_a_finding_for_a_minute() {
     let finding = || {
-        diagnosis::current()
+        finding::current()
             .into_iter()
             .find(|found| found.subject == "log")
     };

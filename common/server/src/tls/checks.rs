@@ -13,7 +13,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
 use x509_parser::time::ASN1Time;
 
-use crate::diagnosis::{Diagnosis, Level, Part};
+use crate::finding::{Finding, FindingKind, Level};
 use crate::metrics::{Family, Registry, SignedGauge};
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
@@ -52,13 +52,13 @@ pub(super) struct CertificateCheckResults {
     /// The file, and the time from which its whole chain is valid.
     start: Option<(String, ASN1Time)>,
     /// The faults that do not depend on the time.
-    faults: Vec<Diagnosis>,
+    faults: Vec<Finding>,
 }
 
 struct Expiry {
     subject: String,
     end: ASN1Time,
-    advice: &'static str,
+    fix: &'static str,
 }
 
 impl CertificateCheckResults {
@@ -78,9 +78,9 @@ impl CertificateCheckResults {
             .find_map(|issued| issuer_of(issued, &authorities));
 
         if let Some((file, _)) = own {
-            let advice = "replace the file, with its intermediates; it is reloaded automatically";
+            let fix = "replace the file, with its intermediates; it is reloaded automatically";
             let end = chain.iter().copied().map(end_of).min();
-            checks.add_expiry("certificate", file, end, advice);
+            checks.add_expiry("certificate", file, end, fix);
 
             let start = chain.iter().map(|one| one.validity().not_before).max();
             checks.start = Some(file.display().to_string()).zip(start);
@@ -97,7 +97,7 @@ impl CertificateCheckResults {
         }
 
         if let Some((file, _)) = authority {
-            let advice = "add a new authority to this file and to the clients, and then replace the \
+            let fix = "add a new authority to this file and to the clients, and then replace the \
                           certificates; see docs/guides/deploy/security.md";
 
             // A bundle may have expired authorities that nobody uses. So if none is known to be in
@@ -105,12 +105,12 @@ impl CertificateCheckResults {
             let in_use = with_issuers(issuer, &authorities);
             let end = in_use.into_iter().map(end_of).min();
             let end = end.or_else(|| authorities.iter().map(end_of).max());
-            checks.add_expiry("certificate authority", file, end, advice);
+            checks.add_expiry("certificate authority", file, end, fix);
         }
         checks
     }
 
-    fn add_expiry(&mut self, kind: &str, file: &Path, end: Option<ASN1Time>, advice: &'static str) {
+    fn add_expiry(&mut self, kind: &str, file: &Path, end: Option<ASN1Time>, fix: &'static str) {
         let Some(end) = end else {
             return;
         };
@@ -120,19 +120,15 @@ impl CertificateCheckResults {
         EXPIRIES
             .get_or_create(&[("file", file)])
             .set(end.timestamp());
-        self.expiries.push(Expiry {
-            subject,
-            end,
-            advice,
-        });
+        self.expiries.push(Expiry { subject, end, fix });
     }
 
-    pub(super) fn findings(&self) -> Vec<Diagnosis> {
+    pub(super) fn findings(&self) -> Vec<Finding> {
         self.findings_at(ASN1Time::now().timestamp())
     }
 
     /// `now` is Unix time.
-    fn findings_at(&self, now: i64) -> Vec<Diagnosis> {
+    fn findings_at(&self, now: i64) -> Vec<Finding> {
         let expiring = self
             .expiries
             .iter()
@@ -141,37 +137,42 @@ impl CertificateCheckResults {
             .start
             .iter()
             .filter(|(_, start)| now < start.timestamp());
-        let early = early.map(|(file, start)| Diagnosis {
+        let early = early.map(|(file, start)| Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::CertificateInvalid,
             subject: format!("certificate {file}"),
             seen: format!("it is not valid yet, so new connections fail until {start}"),
             expected: "a start in the past".to_owned(),
-            advice: "put the previous certificate back, or check this machine's clock".to_owned(),
+            fix: "put the previous certificate back, or check this machine's clock".to_owned(),
         });
         expiring.chain(early).chain(self.faults.clone()).collect()
     }
 }
 
 impl Expiry {
-    fn finding(&self, now: i64) -> Option<Diagnosis> {
+    fn finding(&self, now: i64) -> Option<Finding> {
         let end = self.end;
-        let (level, seen) = match end.timestamp() - now {
+        let (level, kind, seen) = match end.timestamp() - now {
             ..=0 => (
                 Level::Error,
+                FindingKind::CertificateInvalid,
                 format!("it has expired, and new connections fail: {end}"),
             ),
-            1..=WARNING_SECONDS => (Level::Warning, format!("it expires soon: {end}")),
+            1..=WARNING_SECONDS => (
+                Level::Warning,
+                FindingKind::CertificateExpiring,
+                format!("it expires soon: {end}"),
+            ),
             _ => return None,
         };
 
-        Some(Diagnosis {
+        Some(Finding {
             level,
-            part: Part::Setup,
+            kind,
             subject: self.subject.clone(),
             seen,
             expected: "two weeks left, or more".to_owned(),
-            advice: self.advice.to_owned(),
+            fix: self.fix.to_owned(),
         })
     }
 }
@@ -181,7 +182,7 @@ fn missing_usage(
     file: &Path,
     certificate: &X509Certificate<'_>,
     usage: CertificateUsage,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     let allowed = certificate.extended_key_usage().ok()??.value;
     let (is_allowed, side) = match usage {
         CertificateUsage::Server | CertificateUsage::MutualServer => {
@@ -190,29 +191,29 @@ fn missing_usage(
         CertificateUsage::Client => (allowed.client_auth, "client"),
     };
 
-    (!is_allowed).then(|| Diagnosis {
+    (!is_allowed).then(|| Finding {
         level: Level::Error,
-        part: Part::Setup,
+        kind: FindingKind::CertificateInvalid,
         subject: format!("{side} certificate {}", file.display()),
         seen: format!(
             "the extended key usage of {:?} lacks {side}Auth, so new connections that verify it fail", certificate.subject().to_string()
         ),
         expected: format!("{side}Auth, because this process presents it as a {side}"),
-        advice:
+        fix:
             "before you restart any process, replace it by one with serverAuth and clientAuth. \
                  That may need a private authority"
                 .to_owned(),
     })
 }
 
-fn unknown_issuer(file: &Path, authority: &Path) -> Diagnosis {
-    Diagnosis {
+fn unknown_issuer(file: &Path, authority: &Path) -> Finding {
+    Finding {
         level: Level::Error,
-        part: Part::Setup,
+        kind: FindingKind::CertificateInvalid,
         subject: format!("issuer of certificate {}", file.display()),
         seen: format!("it is not in {}, so new connections that verify by that file fail", authority.display()),
         expected: "a chain that leads to an authority in that file".to_owned(),
-        advice: "append the intermediates to the certificate, or add its authority to that file in all processes".to_owned(),
+        fix: "append the intermediates to the certificate, or add its authority to that file in all processes".to_owned(),
     }
 }
 

@@ -16,7 +16,7 @@ use tower::BoxError;
 
 use super::checks::{CertificateCheckResults, CertificateUsage};
 use super::{TlsError, certificates, private_key, read};
-use crate::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use crate::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use crate::reload::CERTIFICATE_INTERVAL;
 
 /// How long a new connection waits for the files, if it could use their last contents.
@@ -71,7 +71,7 @@ impl TlsClient {
             tls,
             last: Mutex::default(),
             reading: Arc::new(Semaphore::new(1)),
-            unusable: Diagnoses::default(),
+            unusable: FindingReporter::default(),
         });
         tokio::spawn(check_files(Arc::downgrade(&files)));
         Self { files }
@@ -95,7 +95,7 @@ impl TlsClient {
 
 impl ClientTlsPaths {
     /// The faults of the files that will make handshakes fail. A file that cannot be read has none.
-    pub async fn findings(&self) -> Vec<Diagnosis> {
+    pub async fn findings(&self) -> Vec<Finding> {
         let own_file = self
             .identity
             .as_ref()
@@ -115,7 +115,7 @@ impl ClientTlsPaths {
 
     /// Keeps reporting the [`findings`](Self::findings), as a [`TlsClient`] does by itself.
     pub async fn report_findings(self) {
-        let findings = Diagnoses::default();
+        let findings = FindingReporter::default();
         loop {
             findings.set(self.findings().await);
             tokio::time::sleep(CERTIFICATE_INTERVAL).await;
@@ -163,7 +163,7 @@ struct ClientTlsConfigCache {
     last: Mutex<Option<Arc<ClientConfig>>>,
     /// One read at a time, because each that hangs keeps a thread.
     reading: Arc<Semaphore>,
-    unusable: Diagnoses,
+    unusable: FindingReporter,
     _reporting: AbortOnDropHandle<()>,
 }
 
@@ -201,13 +201,13 @@ impl ClientTlsConfigCache {
             Err(error) => error,
         };
 
-        self.unusable.set(vec![Diagnosis {
+        self.unusable.set(vec![Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::InvalidTlsFile,
             subject: "TLS files for outgoing connections".to_owned(),
             seen: with_causes(&error),
             expected: "certificates and a key in PEM form".to_owned(),
-            advice: "fix the file; it is reloaded automatically. Until then its previous content \
+            fix: "fix the file; it is reloaded automatically. Until then its previous content \
                      is used"
                 .to_owned(),
         }]);

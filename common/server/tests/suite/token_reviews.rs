@@ -10,7 +10,7 @@ use axum::http::{Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use common_server::access::{AllowedClients, Right, TokenReviewCache};
-use common_server::diagnosis;
+use common_server::finding;
 use futures::future::join_all;
 use futures::{FutureExt, stream};
 use parking_lot::Mutex;
@@ -176,8 +176,8 @@ async fn api_server_outage_keeps_a_stream_open_until_token_expiry_or_for_an_hour
 async fn slow_review_is_a_finding_and_admits_a_later_call() {
     let port = Port::knowing("valid.old").await;
     let has_finding = || {
-        let mut findings = diagnosis::current().into_iter();
-        findings.any(|finding| finding.advice.contains("system:auth-delegator"))
+        let mut findings = finding::current().into_iter();
+        findings.any(|finding| finding.fix.contains("system:auth-delegator"))
     };
 
     port.set(ApiServer::AnswersAfter(Duration::from_secs(8)));

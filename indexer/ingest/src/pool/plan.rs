@@ -163,7 +163,7 @@ pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, FindingTe
                 engines.join(" and ")
             ),
             expected: "ports for events and replays that belong to one engine".to_owned(),
-            advice: "give each engine an endpoint and a replay_endpoint of its own; behind a \
+            fix: "give each engine an endpoint and a replay_endpoint of its own; behind a \
                      mapping of ports, name the outer ones with --connect"
                 .to_owned(),
         };

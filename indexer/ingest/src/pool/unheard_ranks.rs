@@ -56,14 +56,14 @@ pub(super) fn ranks_unheard(
         let description = FindingText {
             seen,
             expected: "the events of every rank".to_owned(),
-            advice: advice(engine),
+            fix: fix(engine),
         };
         findings.insert(engine.address.to_string(), description);
     }
     findings
 }
 
-fn advice(engine: &PoolEngine) -> String {
+fn fix(engine: &PoolEngine) -> String {
     if engine.sockets.is_empty() {
         return format!(
             "each rank adds its number to the port: set ranks: {} in ingest.bind or ingest.connect, or \

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use common_server::finding::FindingKind;
 use proto_model::Publisher;
 
 use super::Publishers;
 use super::tracked::TrackedPublisher;
-use crate::findings::{FindingKind, FindingText, Findings};
+use crate::findings::{FindingText, Findings};
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::PublisherStreamDescriptor;
 
@@ -82,7 +83,7 @@ fn report_shared_replay(publisher: &Publisher, seen: String, findings: &Findings
     let describe = || FindingText {
         seen,
         expected: "a replay socket for each engine".to_owned(),
-        advice: "--replay-port serves one engine per host. Give each engine an endpoint and a \
+        fix: "--replay-port serves one engine per host. Give each engine an endpoint and a \
                  replay_endpoint tcp://*:PORT of its own, and name it with --endpoint or --connect"
             .to_owned(),
     };
@@ -127,7 +128,7 @@ pub(super) fn check_shared_name(
                 hosts.join(" and ")
             ),
             expected: "one publisher for each address and rank".to_owned(),
-            advice: "give each engine a topic with its own address, and let only one process of \
+            fix: "give each engine a topic with its own address, and let only one process of \
                      a rank publish"
                 .to_owned(),
         }

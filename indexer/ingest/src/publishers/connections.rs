@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use common_server::finding::FindingKind;
 use proto_model::{Endpoint, Publisher};
 use tokio::time::Instant;
 
 use super::Publishers;
 use super::tracked::check_port;
-use crate::findings::FindingKind;
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::PublisherStreamDescriptor;
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::finding::FindingKind;
 use proto_model::{Cursor, Incarnation, Publisher};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use super::decode_steps::DecodeStepDetector;
 use crate::address::TcpAddress;
 use crate::decode::unclear_port;
-use crate::findings::{FindingKind, FindingText, Findings};
+use crate::findings::{FindingText, Findings};
 use crate::order::{Sequencer, SequencerDiagnosticEvent, SequencerSettings};
 use crate::receive::queue::ConnectionId;
 use crate::receive::resolver::PublisherStreamDescriptor;
@@ -292,7 +293,7 @@ impl TrackedPublisher {
     }
 
     fn describe_loss(&self, count: u64) -> FindingText {
-        let advice = match self.replay {
+        let fix = match self.replay {
             Some(_) if self.sequencer.does_replay_answer() => {
                 "the engine's replay buffer is probably too short for them: raise its buffer_steps"
             }
@@ -307,7 +308,7 @@ impl TrackedPublisher {
         FindingText {
             seen: format!("{count} messages missing"),
             expected: "consecutive messages".to_owned(),
-            advice: advice.to_owned(),
+            fix: fix.to_owned(),
         }
     }
 
@@ -316,7 +317,7 @@ impl TrackedPublisher {
         FindingText {
             seen: format!("no replay from {}", address.unwrap_or_default()),
             expected: "a response from the engine's replay socket".to_owned(),
-            advice: "check that the engine listens for replays on this port, and that no firewall \
+            fix: "check that the engine listens for replays on this port, and that no firewall \
                      or network policy blocks it"
                 .to_owned(),
         }
@@ -346,7 +347,7 @@ fn describe_clock() -> FindingText {
     FindingText {
         seen: "messages in order that are older than those before them".to_owned(),
         expected: "an engine clock that goes forward".to_owned(),
-        advice: "the engine's clock was probably set back: let NTP adjust it gradually instead of in steps"
+        fix: "the engine's clock was probably set back: let NTP adjust it gradually instead of in steps"
             .to_owned(),
     }
 }
@@ -355,7 +356,7 @@ fn describe_refusal() -> FindingText {
     FindingText {
         seen: "the store rejected the publisher's messages".to_owned(),
         expected: "fewer publishers than the store's limit".to_owned(),
-        advice: "the store probably has too many publishers: remove endpoints that are gone with \
+        fix: "the store probably has too many publishers: remove endpoints that are gone with \
                  `kvatlas forget`. If the engine has served about 1,000 adapters, let the store switch \
                  to its newest format"
             .to_owned(),
@@ -377,7 +378,7 @@ pub(crate) fn check_port(
     let describe = || FindingText {
         seen: format!("an IPv6 address without a port: {address}, where {port} may be the port"),
         expected: "[ip]:port, if requests go to a port".to_owned(),
-        advice: "if its last group is the port, set the engine's topic to kv@[IP]:PORT@MODEL"
+        fix: "if its last group is the port, set the engine's topic to kv@[IP]:PORT@MODEL"
             .to_owned(),
     };
     findings.add(FindingKind::UnknownSource, &publisher.to_string(), describe);

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::finding::FindingKind;
 use futures::future::select_ok;
 use indexer_store::Backoff;
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::resolver::PublisherResolver;
 use super::{HANDSHAKE_TIMEOUT, ReceiveContext};
 use crate::address::TcpAddress;
-use crate::findings::{FindingKind, FindingText, Findings};
+use crate::findings::{FindingText, Findings};
 use crate::network;
 use crate::random;
 use crate::zmtp::{ConnectingSide, ZmtpConnection, ZmtpError};
@@ -220,7 +221,7 @@ impl ReceiveContext {
     }
 
     fn report_not_connected(&self, subject: &str, resolver: &PublisherResolver, error: &dyn Error) {
-        let advice = if resolver.is_pooled() {
+        let fix = if resolver.is_pooled() {
             "check that the engine runs, and that this port is open to KVAtlas without a port mapping"
         } else {
             "start the engine with publisher zmq and an endpoint tcp://*:PORT, or correct \
@@ -231,7 +232,7 @@ impl ReceiveContext {
         let describe = || FindingText {
             seen: format!("{error}{}", cause.unwrap_or_default()),
             expected: "an engine that publishes its KV events there".to_owned(),
-            advice: advice.to_owned(),
+            fix: fix.to_owned(),
         };
         self.findings
             .add(FindingKind::NotConnected, subject, describe);
@@ -247,7 +248,7 @@ fn check_one_engine(findings: &Findings, subject: &str, found: &[SocketAddr]) {
     findings.add(FindingKind::UnknownSource, subject, || FindingText {
         seen: format!("{} addresses; only one is listened to", found.len()),
         expected: "one address, because the settings name one engine there".to_owned(),
-        advice: "leave out endpoint and model there, and set each engine's topic to \
+        fix: "leave out endpoint and model there, and set each engine's topic to \
                  kv@IP:PORT@MODEL"
             .to_owned(),
     });

@@ -3,10 +3,11 @@
 //! That release's stores and scorers cannot read the key spaces of hybrid and draft models. While
 //! `ingest.older_readers` is set, messages with such key spaces are stored as unreadable.
 
+use common_server::finding::FindingKind;
 use proto_model::Change;
 
 use super::{TranslateContext, Translator};
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::FindingText;
 use crate::translate::pending::PendingMessage;
 
 impl Translator {
@@ -28,7 +29,7 @@ impl Translator {
         self.report(FindingKind::Unreadable, context, || FindingText {
             seen: "events of a hybrid or draft model, which are left out".to_owned(),
             expected: "events that older stores and scorers can read".to_owned(),
-            advice: "remove ingest.older_readers when all processes are upgraded".to_owned(),
+            fix: "remove ingest.older_readers when all processes are upgraded".to_owned(),
         });
         pending.make_unreadable();
     }

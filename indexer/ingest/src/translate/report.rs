@@ -1,5 +1,6 @@
 //! Findings about an engine: its messages, its block sizes and its hashes.
 
+use common_server::finding::FindingKind;
 use proto_model::engine::sglang;
 use proto_model::{
     EngineHash, FIRST_MEDIA_TOKEN, KeySpace, Medium, Profile, StoredBlock, opaque_local_hash,
@@ -9,7 +10,7 @@ use super::hash_check::{EngineHashVerifier, HashVerdict};
 use super::hash_settings::HashComparison;
 use super::{TranslateContext, Translator};
 use crate::decode::{BlockStored, BlockWithTokens, ExtraKeys};
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::FindingText;
 
 impl Translator {
     pub(super) fn report_unreadable(
@@ -21,7 +22,7 @@ impl Translator {
         self.report(FindingKind::Unreadable, context, || FindingText {
             seen: problem.to_string(),
             expected: "a msgpack batch of KV events".to_owned(),
-            advice: "something else may be sent to this port, such as vLLM's encoder-cache events, which \
+            fix: "something else may be sent to this port, such as vLLM's encoder-cache events, which \
                      need a port of their own. Otherwise the format may be new: report the engine's version"
                 .to_owned(),
         });
@@ -31,9 +32,8 @@ impl Translator {
         self.report(FindingKind::EngineTooOld, context, || FindingText {
             seen: "blocks named by their own tokens alone, as by SGLang 0.5.5 and older".to_owned(),
             expected: "hashes that cover the whole prefix".to_owned(),
-            advice:
-                "upgrade SGLang to 0.5.6 or newer; until then nothing of this engine is indexed"
-                    .to_owned(),
+            fix: "upgrade SGLang to 0.5.6 or newer; until then nothing of this engine is indexed"
+                .to_owned(),
         });
     }
 
@@ -46,7 +46,7 @@ impl Translator {
                     "more than {share} blocks on {medium} and no removal; the oldest are left out"
                 ),
                 expected: "memory to track these blocks for ingest.medium_lifetimes".to_owned(),
-                advice: "raise ingest.offloaded_bytes, or shorten the lifetime".to_owned(),
+                fix: "raise ingest.offloaded_bytes, or shorten the lifetime".to_owned(),
             }),
             None if was_short => context.findings.clear(kind, &self.subject),
             None => {}
@@ -61,7 +61,7 @@ impl Translator {
         self.report(FindingKind::BlockSize, context, || FindingText {
             seen: format!("blocks of {seen} tokens"),
             expected: format!("blocks of {expected} tokens, as configured"),
-            advice: format!(
+            fix: format!(
                 "start the engine with --block-size {expected}, or configure {seen} for the model"
             ),
         });
@@ -160,7 +160,7 @@ impl Translator {
             seen: "block hashes that the model's settings do not give, so tokens find no block"
                 .to_owned(),
             expected: "hashes that the profile engine can reproduce".to_owned(),
-            advice: "for vLLM, give its hash settings in the model's section engine. For SGLang, \
+            fix: "for vLLM, give its hash settings in the model's section engine. For SGLang, \
                      set only server: sglang. The profile content works with any hashes"
                 .to_owned(),
         });
@@ -214,7 +214,7 @@ impl Translator {
             });
 
             // Only the hash of a prompt's first block can be recomputed with other settings.
-            let advice = if sglang::first_page_hash(tokens) == hash {
+            let fix = if sglang::first_page_hash(tokens) == hash {
                 "the engine hashes as SGLang does: set the model's server to sglang, and remove its \
                  section engine"
                     .to_owned()
@@ -233,7 +233,7 @@ impl Translator {
             FindingText {
                 seen: format!("block hash {:#018x} of {} tokens", hash.0, tokens.len()),
                 expected: format!("{:#018x} from {configured}", expected.0),
-                advice,
+                fix,
             }
         });
     }
@@ -253,7 +253,7 @@ impl Translator {
         self.report(FindingKind::HashMismatch, context, || FindingText {
             seen: format!("block hashes that cover {seen} tokens after the block"),
             expected: format!("{expected}, as configured"),
-            advice: format!("set engine.lookahead_tokens to {seen} for the model"),
+            fix: format!("set engine.lookahead_tokens to {seen} for the model"),
         });
     }
 
@@ -297,7 +297,7 @@ impl Translator {
             FindingText {
                 seen: format!("block hash {:#018x} for a first block", hash.0),
                 expected: format!("{:#018x}, as {publisher} names it", other.0),
-                advice: format!(
+                fix: format!(
                     "this one seems to use {}, the other {}; give all engines of the model the \
                      same PYTHONHASHSEED and --prefix-caching-hash-algo ({consequence})",
                     uses(hash),

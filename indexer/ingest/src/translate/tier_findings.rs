@@ -1,9 +1,11 @@
 //! Findings about events of an offload tier that are left out.
 
+use common_server::finding::FindingKind;
+
 use super::hashed::StoreEventAttributes;
 use super::{TranslateContext, Translator};
 use crate::decode::{EventError, InvalidTierEvent};
-use crate::findings::{FindingKind, FindingText};
+use crate::findings::FindingText;
 
 const REPORT: &str = "report the connector and its version, or set models[].gpu_only";
 
@@ -57,7 +59,7 @@ impl TierProblem {
         let size = kind.block_size;
         let group = kind.group.number;
 
-        let (blocks, expected, advice) = match self {
+        let (blocks, expected, fix) = match self {
             Self::TokenCount => (
                 format!("blocks of {size} tokens with another number of tokens or extra keys"),
                 "one whole block for each hash",
@@ -95,14 +97,14 @@ impl TierProblem {
             ),
         };
         let seen = format!("the {} tier announces {blocks}", kind.medium);
-        description(seen, expected, advice)
+        description(seen, expected, fix)
     }
 }
 
-fn description(seen: String, expected: &str, advice: &str) -> FindingText {
+fn description(seen: String, expected: &str, fix: &str) -> FindingText {
     FindingText {
         seen,
         expected: expected.to_owned(),
-        advice: format!("{advice}. These events are left out, and other tiers are not affected"),
+        fix: format!("{fix}. These events are left out, and other tiers are not affected"),
     }
 }

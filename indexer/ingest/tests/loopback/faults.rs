@@ -77,8 +77,8 @@ async fn protocol_violation_closes_only_its_own_connection() {
     }
 
     let findings = rig.ingestor.findings().list();
-    let advice: Vec<_> = findings.iter().map(|it| it.advice.as_str()).collect();
-    assert!(advice.contains(&"raise ingest.message_bytes"), "{advice:?}");
+    let fix: Vec<_> = findings.iter().map(|it| it.fix.as_str()).collect();
+    assert!(fix.contains(&"raise ingest.message_bytes"), "{fix:?}");
 
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
@@ -294,7 +294,7 @@ async fn publisher_beyond_the_limit_is_refused_with_a_finding() {
     let found = rig.ingestor.findings().list();
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((found[0].kind.as_str(), found[0].count), ("refused", 3));
-    assert!(found[0].advice.contains("ingest.publishers"), "{found:?}");
+    assert!(found[0].fix.contains("ingest.publishers"), "{found:?}");
 }
 
 #[tokio::test]

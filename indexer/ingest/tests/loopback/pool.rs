@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use indexer_ingest::{EngineCondition, FindingKind, IngestSettings, PoolEngine, RankSockets};
+use common_server::finding::FindingKind;
+use indexer_ingest::{EngineCondition, IngestSettings, PoolEngine, RankSockets};
 use proto_model::Trust;
 use serde_json::{Value, json};
 use simulator::process::free_port;
@@ -154,7 +155,7 @@ async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
     let findings = rig.ingestor.findings().list();
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(findings[0].seen.ends_with("rank 1"));
-    assert!(findings[0].advice.contains("--endpoint HOST:PORT+NODE"));
+    assert!(findings[0].fix.contains("--endpoint HOST:PORT+NODE"));
 
     listed.nodes.push([127, 0, 0, 3].into());
     follow(&rig, &[&listed]);
@@ -162,12 +163,9 @@ async fn ranks_on_a_node_that_is_not_listed_are_one_finding_with_the_remedy() {
         let findings = rig.ingestor.findings().list();
         findings
             .iter()
-            .any(|one| one.seen.contains("127.0.0.3") && !one.advice.contains("127.0.0"))
+            .any(|one| one.seen.contains("127.0.0.3") && !one.fix.contains("127.0.0"))
     };
-    eventually(names_wrong_node, || {
-        "the advice for listed nodes".to_owned()
-    })
-    .await;
+    eventually(names_wrong_node, || "the fix for listed nodes".to_owned()).await;
 
     listed.nodes.push([127, 0, 0, 2].into());
     follow(&rig, &[&listed]);

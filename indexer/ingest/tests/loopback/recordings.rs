@@ -116,9 +116,7 @@ async fn wrong_seed_finding_names_the_right_seed() {
     let finding = finding.expect("a finding");
     assert!(finding.subject.contains(&engine.name));
     assert!(
-        finding
-            .advice
-            .contains("sha256_cbor with PYTHONHASHSEED=42"),
+        finding.fix.contains("sha256_cbor with PYTHONHASHSEED=42"),
         "{finding:?}"
     );
 }
@@ -129,7 +127,7 @@ async fn a_wrong_seed_is_found_where_events_do_not_show_salts() {
     let (rig, _) = play("v0.10.1.1-sha256_cbor_64bit", wrong).await;
     let found = rig.ingestor.findings().list();
     assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].advice.contains("PYTHONHASHSEED=42"), "{found:?}");
+    assert!(found[0].fix.contains("PYTHONHASHSEED=42"), "{found:?}");
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::join_all;
 use indexer_store::host_and_port;
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ impl SplitBrainDetector {
 /// Looks for an older store, and yields to it, until the node stops.
 pub(crate) async fn watch_other_stores(node: Arc<Node>) {
     let health = &node.cluster.health;
-    let diagnoses = Diagnoses::default();
+    let reporter = FindingReporter::default();
     let mut yields_until = Instant::now();
 
     loop {
@@ -82,12 +82,12 @@ pub(crate) async fn watch_other_stores(node: Arc<Node>) {
             && let Some(older) = Box::pin(find_older_store(&node)).await
         {
             let finding = finding(own, &older);
-            health.set_other_store(Some(format!("{}; {}", finding.seen, finding.advice)));
-            diagnoses.set(vec![finding]);
+            health.set_other_store(Some(format!("{}; {}", finding.seen, finding.fix)));
+            reporter.set(vec![finding]);
             yields_until = Instant::now() + YIELD_FOR;
         } else if Instant::now() >= yields_until {
             health.set_other_store(None);
-            diagnoses.clear();
+            reporter.clear();
         }
         sleep(LOOK_EVERY).await;
     }
@@ -186,20 +186,20 @@ fn is_predecessor(node: &Node, report: &StoreNode) -> bool {
     node.machine.disk.recovered_from().is_some() && shares_a_member && is_older(node, report)
 }
 
-fn finding(own: ClusterId, older: &StoreNode) -> Diagnosis {
+fn finding(own: ClusterId, older: &StoreNode) -> Finding {
     let theirs = ClusterId(older.cluster.unwrap_or_default());
     let address = &older.address;
 
-    Diagnosis {
+    Finding {
         level: Level::Error,
-        part: Part::Store,
+        kind: FindingKind::StoreSplitBrain,
         subject: format!("store {own}"),
         seen: format!(
             "this node's store {own} has met the older store {theirs} at {address}, and serves \
              nobody, because each store would get a part of the events"
         ),
         expected: "one store among the members and store.peers of a node".to_owned(),
-        advice: format!(
+        fix: format!(
             "to keep the older store, start this store's nodes with empty directories and the \
              older store's store.peers; to keep this one, stop the older store's nodes, or make \
              the two stop naming each other, and wait {} s",

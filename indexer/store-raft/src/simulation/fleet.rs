@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use openraft::StoredMembership;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;

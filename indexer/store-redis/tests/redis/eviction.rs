@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis;
+use common_server::finding;
 use indexer_store_redis::RedisStore;
 
 use crate::checkpoints::{meta, until};
@@ -141,7 +141,7 @@ async fn policy_that_can_evict_is_accepted_with_a_finding() {
         let _store = connect(settings).await;
 
         let seen = format!("prefix with-{policy} has maxmemory-policy {policy}");
-        let findings = diagnosis::current();
+        let findings = finding::current();
         let is_found = findings.iter().any(|found| found.seen.contains(&seen));
         assert_eq!(is_found, is_named, "{policy}: {findings:?}");
     }

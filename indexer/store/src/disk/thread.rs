@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use common_server::diagnosis::Diagnoses;
+use common_server::finding::FindingReporter;
 use indexer_state::State;
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
@@ -123,7 +123,7 @@ impl JournalHandle {
 
 /// Runs until the store is dropped. The journal's own thread could not report a write that hangs.
 fn report_slow_disk(fsyncs: &Weak<FsyncTimes>) {
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
     while let Some(typical) = fsyncs.upgrade().map(|fsyncs| fsyncs.typical()) {
         match slow_disk("the embedded store", typical) {
             Some(finding) => findings.set(vec![finding]),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_state::{Counters, State};
 use parking_lot::Mutex;
 use proto_model::{Configuration, Delta, Revision};
@@ -49,7 +49,7 @@ pub(crate) struct DeltaFeed {
     /// The state's counters after the last batch.
     pub(crate) counters: Counters,
     /// The finding that blocks have found no key space, and until when it stays.
-    spaces_full: Option<(Diagnoses, u64)>,
+    spaces_full: Option<(FindingReporter, u64)>,
 }
 
 impl DeltaFeed {
@@ -117,13 +117,13 @@ impl DeltaFeed {
         if state.counters().blocks_without_space > self.counters.blocks_without_space {
             let (finding, until_ms) = self.spaces_full.get_or_insert_default();
             *until_ms = now_ms + GAVE_WAY_MS;
-            finding.set(vec![Diagnosis {
+            finding.set(vec![Finding {
                 level: Level::Warning,
-                part: Part::Store,
+                kind: FindingKind::StoreAdapterLimit,
                 subject: "key spaces of the store".to_owned(),
                 seen: "an engine caches blocks of about 1,000 adapters at once; those of further adapters are left out".to_owned(),
                 expected: "room for all adapters that an engine caches".to_owned(),
-                advice: "spread the adapters over more engines".to_owned(),
+                fix: "spread the adapters over more engines".to_owned(),
             }]);
         }
 

@@ -1,14 +1,14 @@
 //! Tracks how full the index is, and warns operators when it nears or reaches its limit on blocks.
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_state::{Counters, State};
 
 use crate::agreement::INCIDENT_SHOWN;
 use crate::capacity::{MemoryCapacity, WARNING_PERCENT};
 use crate::settings::StateSettings;
 
-/// The subject of the finding that a store has reached its block limit.
-pub const STORE_FULL: &str = "blocks of the store";
+/// Scorers of 0.5.0 recognise the finding by this subject.
+const STORE_FULL: &str = "blocks of the store";
 
 /// How long that finding stays after blocks have given way, which frees much capacity at once.
 pub(super) const GAVE_WAY_MS: u64 = INCIDENT_SHOWN.as_secs() * 1000;
@@ -26,7 +26,7 @@ pub(super) struct BlockUsage {
     /// Until when it is reported that blocks have given way.
     gave_way_until_ms: u64,
     reported: ReachedThresholds,
-    diagnoses: Diagnoses,
+    reporter: FindingReporter,
 }
 
 /// Which thresholds the blocks have reached.
@@ -80,14 +80,14 @@ impl BlockUsage {
             is_near_capacity: self.is_near_capacity(),
         };
         if self.reported != before || has_other_limit {
-            self.diagnoses.set(self.findings());
+            self.reporter.set(self.findings());
         }
     }
 
     pub(super) fn set_capacity(&mut self, capacity: Option<MemoryCapacity>) {
         self.capacity = capacity;
         self.reported.is_near_capacity = self.is_near_capacity();
-        self.diagnoses.set(self.findings());
+        self.reporter.set(self.findings());
     }
 
     fn is_near_capacity(&self) -> bool {
@@ -102,19 +102,19 @@ impl BlockUsage {
         self.blocks * 100 >= whole.saturating_mul(percent)
     }
 
-    fn findings(&self) -> Vec<Diagnosis> {
+    fn findings(&self) -> Vec<Finding> {
         let Self { blocks, limit, .. } = *self;
         let expected = || "room for everything that engines hold".to_owned();
         let mut found = Vec::new();
 
         if self.reported.is_full {
-            found.push(Diagnosis {
+            found.push(Finding {
                 level: Level::Error,
-                part: Part::Store,
+                kind: FindingKind::StoreFull,
                 subject: STORE_FULL.to_owned(),
                 seen: format!("the limit of {limit}, or that of one publisher, is reached; blocks are left out"),
                 expected: expected(),
-                advice: self.advice_on_limit(),
+                fix: self.fix_of_limit(),
             });
         }
 
@@ -126,9 +126,9 @@ impl BlockUsage {
             } else {
                 "At its limit the store leaves blocks out".to_owned()
             };
-            found.push(Diagnosis {
+            found.push(Finding {
                 level: Level::Warning,
-                part: Part::Store,
+                kind: FindingKind::StoreNearlyFull,
                 subject: "memory of the store".to_owned(),
                 seen: format!(
                     "memory is short: the index has reached {blocks} blocks, and {} MiB fit {}. {risk}",
@@ -136,24 +136,24 @@ impl BlockUsage {
                     capacity.blocks
                 ),
                 expected: format!("less than {WARNING_PERCENT} % of the blocks that fit"),
-                advice: capacity.advice.to_owned(),
+                fix: capacity.advice.to_owned(),
             });
         }
 
         if self.reported.is_near_limit && found.is_empty() {
-            found.push(Diagnosis {
+            found.push(Finding {
                 level: Level::Warning,
-                part: Part::Store,
+                kind: FindingKind::StoreNearlyFull,
                 subject: "block limit of the store".to_owned(),
                 seen: format!("the index has reached {blocks} of at most {limit} blocks"),
                 expected: expected(),
-                advice: self.advice_on_limit(),
+                fix: self.fix_of_limit(),
             });
         }
         found
     }
 
-    fn advice_on_limit(&self) -> String {
+    fn fix_of_limit(&self) -> String {
         let follows_memory = self.default_max.is_some_and(|most| self.limit < most);
         match self.capacity {
             Some(capacity) if follows_memory => {
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn finding_of_a_filling_store_advises_what_would_give_it_room() {
-        for (capacity, default_max, limit, advice) in [
+        for (capacity, default_max, limit, fix) in [
             (5000, Some(1000), 100, "memory limit"),
             (5000, Some(100), 100, "store.blocks"),
             (5000, None, 100, "store.blocks"),
@@ -214,10 +214,7 @@ mod tests {
             usage.record(85, limit, 0);
 
             let found = usage.findings();
-            assert!(
-                found.len() == 1 && found[0].advice.contains(advice),
-                "{found:?}"
-            );
+            assert!(found.len() == 1 && found[0].fix.contains(fix), "{found:?}");
         }
     }
 }

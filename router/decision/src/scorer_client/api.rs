@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use common_live::{LiveViewHub, ScorerChannel};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
 use common_server::failed_calls::PICKER_HEADER;
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use common_server::tls::TlsSettingNames;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::routes_client::RoutesClient;
@@ -111,7 +111,7 @@ pub(super) struct GrpcScorer {
     /// The last probe could not connect, possibly because of TLS.
     had_failed: AtomicBool,
     /// Why there is no connection.
-    not_connected: Diagnoses,
+    not_connected: FindingReporter,
 }
 
 impl GrpcScorer {
@@ -120,7 +120,7 @@ impl GrpcScorer {
             scorer,
             was_refused: AtomicBool::new(false),
             had_failed: AtomicBool::new(false),
-            not_connected: Diagnoses::default(),
+            not_connected: FindingReporter::default(),
         }
     }
 
@@ -135,16 +135,16 @@ impl GrpcScorer {
     }
 
     /// What to do about a failure of the transport, if TLS is the reason.
-    fn diagnosis(&self, failure: &dyn Error) -> Option<Diagnosis> {
+    fn finding(&self, failure: &dyn Error) -> Option<Finding> {
         let seen = with_causes(failure);
-        let advice = TLS_SETTINGS.advice(&seen, self.scorer.is_encrypted)?;
-        Some(Diagnosis {
+        let fix = TLS_SETTINGS.advice(&seen, self.scorer.is_encrypted)?;
+        Some(Finding {
             level: Level::Error,
-            part: Part::Setup,
+            kind: FindingKind::ScorerTls,
             subject: format!("scorer {}", self.scorer.address),
             seen,
             expected: "a connection".to_owned(),
-            advice,
+            fix,
         })
     }
 
@@ -256,10 +256,10 @@ impl ScorerApi for GrpcScorer {
         // A scorer that shuts down also closes the connection, but only once. So only the second
         // failure in a row is reported.
         let failure = answer.as_ref().err().and_then(|status| status.source());
-        let diagnosis = failure.and_then(|failure| self.diagnosis(failure));
-        let had_failed = self.had_failed.swap(diagnosis.is_some(), Ordering::Relaxed);
-        self.not_connected.set(match diagnosis {
-            Some(diagnosis) if had_failed => vec![diagnosis],
+        let finding = failure.and_then(|failure| self.finding(failure));
+        let had_failed = self.had_failed.swap(finding.is_some(), Ordering::Relaxed);
+        self.not_connected.set(match finding {
+            Some(finding) if had_failed => vec![finding],
             _ => Vec::new(),
         });
 

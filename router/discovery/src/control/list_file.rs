@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common_server::config::{MAX_FILE_BYTES, entries, host_port, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 
 use crate::{Discovery, PoolControl, UnresolvedEndpoint};
 
@@ -49,7 +49,7 @@ impl EndpointLists {
     }
 
     async fn run(mut self, control: PoolControl) {
-        let findings = Diagnoses::default();
+        let findings = FindingReporter::default();
         let mut last = None;
         loop {
             tokio::time::sleep(READ_INTERVAL).await;
@@ -100,17 +100,17 @@ impl EndpointLists {
     }
 }
 
-fn diagnose(problems: &[String]) -> Option<Diagnosis> {
+fn diagnose(problems: &[String]) -> Option<Finding> {
     if problems.is_empty() {
         return None;
     }
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Setup,
+        kind: FindingKind::InvalidEndpointList,
         subject: "epp.manifests".to_owned(),
         seen: problems.join("; "),
         expected: "an endpoint on each line".to_owned(),
-        advice: "fix the file; it is reloaded automatically".to_owned(),
+        fix: "fix the file; it is reloaded automatically".to_owned(),
     })
 }
 

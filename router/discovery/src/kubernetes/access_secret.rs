@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use futures::future::BoxFuture;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;

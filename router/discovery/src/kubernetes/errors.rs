@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use kube::client::{AuthError, RustlsTlsError};
 use kube::config::KubeconfigError;
 

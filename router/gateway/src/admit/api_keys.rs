@@ -13,7 +13,7 @@ use arc_swap::ArcSwapOption;
 use common_engine::EngineApiKey;
 use common_server::access::{bearer_token, digest};
 use common_server::config::{entries, read_text};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::metrics::Counter;
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
@@ -49,7 +49,7 @@ pub struct Keys {
     /// `None`: clients need no key.
     clients: ArcSwapOption<KeyTable>,
     pub(crate) engines: EngineApiKey,
-    findings: Diagnoses,
+    findings: FindingReporter,
 }
 
 #[derive(Debug, Default)]
@@ -175,7 +175,7 @@ impl KeyTable {
         Ok(())
     }
 
-    fn finding(&self, path: &Path) -> Option<Diagnosis> {
+    fn finding(&self, path: &Path) -> Option<Finding> {
         if let Some(wrong) = self.wrong.clone() {
             return Some(finding(path, Level::Error, wrong, "that key is not valid"));
         }
@@ -368,16 +368,16 @@ fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 }
 
 /// `meanwhile` says what holds until the file is repaired.
-fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Diagnosis {
-    Diagnosis {
+fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Finding {
+    Finding {
         level,
-        part: Part::Setup,
+        kind: FindingKind::InvalidApiKeys,
         subject: format!("gateway.keys {}", path.display()),
         seen,
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
                    [regions=A,B] [peer=NAME] [requests=NUMBER] [ttft=TIME] [administration=true]"
             .to_owned(),
-        advice: format!("fix the file; it is reloaded automatically. Until then {meanwhile}"),
+        fix: format!("fix the file; it is reloaded automatically. Until then {meanwhile}"),
     }
 }
 
@@ -458,7 +458,7 @@ mod tests {
                 valid,
                 "{text}"
             );
-            let mut found = common_server::diagnosis::current().into_iter();
+            let mut found = common_server::finding::current().into_iter();
             let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
             assert_eq!(found.map(|found| found.level), level, "{text}");
             assert_eq!(keys.stats()[0].1.requests.get(), 1);
@@ -481,7 +481,7 @@ mod tests {
         std::fs::write(&path, "# leaked: sk-1\n\n").unwrap();
         keys.refresh(&path, keys.load(&path));
         assert!(used.is_revoked());
-        let mut found = common_server::diagnosis::current().into_iter();
+        let mut found = common_server::finding::current().into_iter();
         let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
         assert_eq!(found.unwrap().seen, ONLY_COMMENTS);
 

@@ -39,7 +39,7 @@ async fn routing_loop_is_refused_with_a_finding() {
             "come back",
         );
         eventually(async || {
-            let findings = common_server::diagnosis::current();
+            let findings = common_server::finding::current();
             findings
                 .iter()
                 .any(|it| it.subject == "gateways in a circle")

@@ -250,7 +250,7 @@ async fn a_peer_that_is_the_gateway_itself_is_a_finding() {
     views.send_replace(Arc::new(view_of(&[], peers.into())));
 
     let is_found = |name: &str| {
-        let mut found = common_server::diagnosis::current().into_iter();
+        let mut found = common_server::finding::current().into_iter();
         found.any(|it| it.subject.ends_with(name) && it.seen.contains("own load"))
     };
     eventually(async || {

@@ -255,7 +255,7 @@ async fn peer_with_a_mismatched_region_gets_no_region_limited_requests() {
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
     assert!(front.chat().await.ends_with("good"));
 
-    let mut found = common_server::diagnosis::current().into_iter();
+    let mut found = common_server::finding::current().into_iter();
     assert!(found.any(|it| it.subject == "region of peer mislabelled"));
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use hashbrown::HashMap;
 use http::{HeaderMap, HeaderName, StatusCode};
 use parking_lot::Mutex;
@@ -103,7 +103,7 @@ impl Engines {
             .min_by_key(|chain| chain.0.len())
     }
 
-    pub(crate) fn loop_finding(&self) -> Option<Diagnosis> {
+    pub(crate) fn loop_finding(&self) -> Option<Finding> {
         let snapshot = self.current();
         let seen = if let Some(engine) = snapshot.engines.iter().find(|engine| engine.leads_back())
         {
@@ -117,13 +117,13 @@ impl Engines {
             format!("a request {error}, and was rejected with 508")
         };
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Error,
-            part: Part::Peers,
+            kind: FindingKind::GatewayLoop,
             subject: "gateways in a circle".to_owned(),
             seen,
             expected: "endpoints that lead to engines".to_owned(),
-            advice:
+            fix:
                 "remove the endpoint that leads back; gateways that help each other out list each \
                      other with --peer"
                     .to_owned(),

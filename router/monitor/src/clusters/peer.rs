@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use common_engine::{EngineApiKey, EngineCallError, EngineResponse, ModelList};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use router_discovery::{LOAD_PATH, PeerSettings};
@@ -38,7 +38,7 @@ pub struct Peer {
     is_lost: AtomicBool,
     refuses_connections: AtomicBool,
     pub(crate) requests: AtomicU64,
-    findings: Diagnoses,
+    findings: FindingReporter,
 }
 
 struct PeerLoadSample {
@@ -63,7 +63,7 @@ impl Peer {
             is_lost: AtomicBool::new(false),
             refuses_connections: AtomicBool::new(false),
             requests: AtomicU64::new(0),
-            findings: Diagnoses::default(),
+            findings: FindingReporter::default(),
         })
     }
 
@@ -115,27 +115,27 @@ impl Peer {
         let name = &self.settings.name;
         let mut findings = Vec::new();
         if let Some(failure) = failure {
-            findings.push(Diagnosis {
+            findings.push(Finding {
                 level: Level::Warning,
-                part: Part::Peers,
+                kind: FindingKind::PeerNoLoad,
                 subject: format!("load of peer {name}"),
                 seen: failure.seen,
                 expected: format!("its load at {}{LOAD_PATH}", self.settings.url),
-                advice: failure.advice.to_owned(),
+                fix: failure.advice.to_owned(),
             });
         }
         if let Some(reported) = self.reported_region()
             && self.region().is_none()
         {
-            findings.push(Diagnosis {
+            findings.push(Finding {
                 level: Level::Error,
-                part: Part::Peers,
+                kind: FindingKind::PeerRegionMismatch,
                 subject: format!("region of peer {name}"),
                 seen: format!(
                     "it reports {reported:.63}, so it gets no region-restricted requests"
                 ),
                 expected: self.settings.region.clone().unwrap_or_default(),
-                advice: "correct its URL or region in epp.peers, or its own epp.region".to_owned(),
+                fix: "correct its URL or region in epp.peers, or its own epp.region".to_owned(),
             });
         }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{Bytes, EngineCallError, EngineResponse};
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use futures::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Request, StatusCode};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use common_engine::{RankHeaderApiGroup, TransferRole};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use tokio::time::sleep;
 
 use super::revision_findings::unmatched_decode_engines;
@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 5;
 
 impl Engines {
     pub(crate) async fn report_findings(&self) {
-        let diagnoses = Diagnoses::default();
+        let reporter = FindingReporter::default();
         let mut reported = Vec::new();
         loop {
             sleep(EXAMINE_INTERVAL).await;
@@ -28,14 +28,14 @@ impl Engines {
 
             let found = self.findings();
             if found != reported {
-                diagnoses.set(found.clone());
+                reporter.set(found.clone());
                 reported = found;
             }
         }
     }
 
     /// Engines with the same fault share a finding, because a fleet's engines are mostly set up alike.
-    pub(crate) fn findings(&self) -> Vec<Diagnosis> {
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         let snapshot = self.current();
         let mut named = self.path_findings(&snapshot);
         for pool in snapshot.each_pool() {
@@ -73,7 +73,7 @@ impl Engines {
 }
 
 /// The finding of the first engine, with the names of the others.
-fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
+fn merged(mut by_engine: BTreeMap<&str, Finding>) -> Option<Finding> {
     let (_, mut finding) = by_engine.pop_first()?;
     if by_engine.is_empty() {
         return Some(finding);
@@ -88,7 +88,7 @@ fn merged(mut by_engine: BTreeMap<&str, Diagnosis>) -> Option<Diagnosis> {
 }
 
 /// The other targets of a traffic split take such a target's share, so no client may notice a misspelt name.
-fn unlisted_target(snapshot: &PoolSnapshot) -> Option<Diagnosis> {
+fn unlisted_target(snapshot: &PoolSnapshot) -> Option<Finding> {
     // An empty pool has a finding of its own.
     snapshot.destinations().find(|engine| !engine.is_worker())?;
     let is_unlisted = |name: &str| {
@@ -110,19 +110,19 @@ fn unlisted_target(snapshot: &PoolSnapshot) -> Option<Diagnosis> {
         .iter()
         .find(|target| target.weight > 0 && is_unlisted(&target.name))?;
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::RewriteTargetMissing,
         subject: "model rewrites".to_owned(),
         seen: format!("no engine lists the target {}", target.name),
         expected: "an engine for each target with a weight above 0".to_owned(),
-        advice:
+        fix:
             "start an engine with this served model name, correct the name, or set its weight to 0"
                 .to_owned(),
     })
 }
 
-fn wrong_role(engine: &Engine) -> Option<Diagnosis> {
+fn wrong_role(engine: &Engine) -> Option<Finding> {
     let reported = engine.reported_role()?;
     let listed = engine.listed_role();
     if reported == listed {
@@ -137,15 +137,15 @@ fn wrong_role(engine: &Engine) -> Option<Diagnosis> {
         TransferRole::Decode => "with --disaggregation-mode decode",
         TransferRole::Whole => "without --disaggregation-mode",
     };
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Engines,
+        kind: FindingKind::EngineRoleMismatch,
         subject: format!("{started_as} engines listed as {listed_as} engines"),
         seen: format!(
             "{name} says that it is a {started_as} engine, but the pool has it as a {listed_as} engine"
         ),
         expected: "the same role at the engine and in the pool".to_owned(),
-        advice: format!("list it with {flag}, or start SGLang {mode}"),
+        fix: format!("list it with {flag}, or start SGLang {mode}"),
     })
 }
 
@@ -158,7 +158,7 @@ fn role_in_words(role: TransferRole) -> (&'static str, &'static str) {
     }
 }
 
-fn other_bootstrap_port(engine: &Engine) -> Option<Diagnosis> {
+fn other_bootstrap_port(engine: &Engine) -> Option<Finding> {
     let configured = engine.endpoint.configured_bootstrap_port()?;
     let reported = engine.reported_bootstrap_port()?;
     if configured == reported || engine.reported_role() != Some(TransferRole::Prefill) {
@@ -166,20 +166,19 @@ fn other_bootstrap_port(engine: &Engine) -> Option<Diagnosis> {
     }
 
     let name = &engine.endpoint.name;
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::BootstrapPortMismatch,
         subject: "bootstrap ports".to_owned(),
         seen: format!("{name} listens at {reported}, but decode engines are sent to {configured}"),
         expected: "the port of the engine's --disaggregation-bootstrap-port".to_owned(),
-        advice:
-            "unless the one port is mapped to the other, remove the port after --prefill, or the \
+        fix: "unless the one port is mapped to the other, remove the port after --prefill, or the \
                  label sglang.ai/bootstrap-port"
-                .to_owned(),
+            .to_owned(),
     })
 }
 
-fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
+fn ignored_rank(engine: &Engine) -> Option<Finding> {
     let route = engine.route_without_rank()?;
     let upgrade = engine.upgrade_for_ranks(route)?;
 
@@ -190,49 +189,48 @@ fn ignored_rank(engine: &Engine) -> Option<Diagnosis> {
         RankHeaderApiGroup::Responses => "/v1/responses",
         RankHeaderApiGroup::Other => "every route",
     };
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::RankHeaderIgnored,
         subject: format!("data-parallel ranks of {kind}"),
         seen: format!(
             "{name} ({kind} {version}) ignores x-data-parallel-rank on {routes}, so a conversation is \
              computed at several ranks"
         ),
         expected: "an engine that sends a request to the rank that has its prefix".to_owned(),
-        advice: format!(
+        fix: format!(
             "upgrade to {kind} {upgrade} or later, or give each rank an address of its own"
         ),
     })
 }
 
-fn refused_key(engine: &Engine) -> Option<Diagnosis> {
+fn refused_key(engine: &Engine) -> Option<Finding> {
     let name = &engine.endpoint.name;
     let is_refused = engine.shared.settings.has_key() && engine.wants_key();
-    is_refused.then(|| Diagnosis {
+    is_refused.then(|| Finding {
         level: Level::Error,
-        part: Part::Engines,
+        kind: FindingKind::EngineKeyRefused,
         subject: "the engines' API key".to_owned(),
         seen: format!("{name} answers /v1/models with 401, although KVAtlas is set up with a key"),
         expected: "the key that the engine accepts".to_owned(),
-        advice:
-            "write that key into the file that gateway.engine_key or epp.scrape.key_file names. \
+        fix: "write that key into the file that gateway.engine_key or epp.scrape.key_file names. \
                  KVAtlas reads the file again by itself"
-                .to_owned(),
+            .to_owned(),
     })
 }
 
-fn several_engines(engine: &Engine) -> Option<Diagnosis> {
+fn several_engines(engine: &Engine) -> Option<Finding> {
     let name = &engine.endpoint.name;
-    engine.is_several_engines().then(|| Diagnosis {
+    engine.is_several_engines().then(|| Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::SeveralEngines,
         subject: "endpoints with several engines".to_owned(),
         seen: format!(
             "the start time or the counters in the metrics of {name} keep going back. They probably come \
              from several engines in turn, so neither its load nor its cache is known"
         ),
         expected: "one engine behind each address".to_owned(),
-        advice: "list the engines instead of their load balancer; in Kubernetes, use a headless Service \
+        fix: "list the engines instead of their load balancer; in Kubernetes, use a headless Service \
                  or epp.pool.selector"
             .to_owned(),
     })

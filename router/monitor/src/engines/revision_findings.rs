@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use common_engine::{WeightsMatch, WeightsRevision};
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use hashbrown::HashMap;
 
 use crate::{Engine, PoolSnapshot};
 
 /// Each finding comes with the name of its decode engine.
-pub(super) fn unmatched_decode_engines(pool: &PoolSnapshot) -> Vec<(String, Diagnosis)> {
+pub(super) fn unmatched_decode_engines(pool: &PoolSnapshot) -> Vec<(String, Finding)> {
     let mut found = Vec::new();
     if pool.prefill.is_empty() {
         return found;
@@ -52,8 +52,8 @@ fn closest_prefill_engine<'a>(
         .min_by_key(|prefill| prefill.compare_weights(decode))
 }
 
-fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Diagnosis> {
-    let (subject, advice) = match prefill.compare_weights(decode) {
+fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Finding> {
+    let (subject, fix) = match prefill.compare_weights(decode) {
         WeightsMatch::Same => return None,
         WeightsMatch::Unsure if !is_suspect(&prefill.weights(), &decode.weights()) => return None,
         WeightsMatch::Unsure => (
@@ -72,9 +72,9 @@ fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Diagnosis> {
         ),
     };
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::WeightsMismatch,
         subject: subject.to_owned(),
         seen: format!(
             "the closest prefill engine for {} is {}",
@@ -82,7 +82,7 @@ fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Diagnosis> {
             with_weights(prefill)
         ),
         expected: "a working prefill engine with the same weights".to_owned(),
-        advice,
+        fix,
     })
 }
 

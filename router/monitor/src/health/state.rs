@@ -1,7 +1,7 @@
 //! An engine's state, its cause, and what to do about it.
 
 use common_engine::TlsFailureKind;
-use common_server::diagnosis::Level;
+use common_server::finding::Level;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineState {

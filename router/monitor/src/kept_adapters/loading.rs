@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{Action, Bytes};
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode};
 use tokio::time::{Instant, sleep};
@@ -202,15 +202,15 @@ impl Engine {
     }
 }
 
-pub(crate) fn missing_adapter(engine: &Engine) -> Option<Diagnosis> {
+pub(crate) fn missing_adapter(engine: &Engine) -> Option<Finding> {
     let failure = engine.process.lock().adapter_failure.clone()?;
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::AdapterMissing,
         subject: "LoRA adapters".to_owned(),
         seen: format!("{} lacks the adapter {failure}", engine.endpoint.name),
         expected: "the adapter at every engine of its base model".to_owned(),
-        advice: "check that the engine can read the adapter's path and allows loading at run time. To \
+        fix: "check that the engine can read the adapter's path and allows loading at run time. To \
                  replace other weights, run `kvatlas pool pause`, `unload-adapter`, `load-adapter`, \
                  `reset --offloaded` and `resume`"
             .to_owned(),

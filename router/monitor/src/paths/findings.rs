@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::{EngineKind, KvConnector};
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 
 use super::evidence::{BlamedPathPart, PartVerdict};
 use super::{PathFault, TransferKind};
@@ -13,7 +13,7 @@ const USE_NIXL: &str = "start the prefill and decode engines with NixlConnector"
 
 impl Engines {
     /// Each finding with the name of what it is about.
-    pub(crate) fn path_findings(&self, snapshot: &PoolSnapshot) -> Vec<(String, Diagnosis)> {
+    pub(crate) fn path_findings(&self, snapshot: &PoolSnapshot) -> Vec<(String, Finding)> {
         let verdicts = self.shared.paths.evidence.lock().verdicts();
         let of_paths = verdicts
             .iter()
@@ -46,7 +46,7 @@ impl Engines {
 fn of_verdict(
     verdict: &PartVerdict<EngineId>,
     snapshot: &PoolSnapshot,
-) -> Option<(String, Diagnosis)> {
+) -> Option<(String, Finding)> {
     let name_of = |engine| Some(snapshot.get(engine)?.endpoint.name.as_str());
 
     let (kind, engine, way) = match verdict.part {
@@ -77,18 +77,18 @@ fn of_verdict(
         PathFault::NoAnswer => format!("{transfers} that hang"),
         PathFault::Status(_) => format!("{transfers} that fail"),
     };
-    let finding = Diagnosis {
+    let finding = Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::KvTransferFailing,
         subject,
         seen: format!("{transfers} {way} {}", symptom(verdict)),
         expected: "transfers that bring the prompt's KV cache".to_owned(),
-        advice: advice_for_transfers(kind, verdict.fault, snapshot.get(engine)?),
+        fix: fix_for_transfers(kind, verdict.fault, snapshot.get(engine)?),
     };
     Some((way, finding))
 }
 
-fn advice_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -> String {
+fn fix_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -> String {
     let check = match kind {
         TransferKind::Fetch => {
             "they have the same version, tensor-parallel size and block size, and reach each other's \
@@ -108,21 +108,21 @@ fn advice_for_transfers(kind: TransferKind, fault: PathFault, engine: &Engine) -
     format!("read both engines' logs, and check that {check}")
 }
 
-fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Diagnosis {
-    let advice = match verdict.fault {
+fn of_peer(verdict: &PartVerdict<EngineId>, peer: &str, model: &str) -> Finding {
+    let fix = match verdict.fault {
         PathFault::Status(401) => {
             "check this peer's key_file, and gateway.engine_key in that cluster"
         }
         _ => "run `kvatlas doctor` in that cluster",
     };
 
-    Diagnosis {
+    Finding {
         level: Level::Warning,
-        part: Part::Peers,
+        kind: FindingKind::PeerRequestsFailing,
         subject: format!("models of peer {peer}"),
         seen: format!("requests for {model} {}", symptom(verdict)),
         expected: "responses for the models that it lists".to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     }
 }
 
@@ -140,9 +140,9 @@ fn symptom(verdict: &PartVerdict<EngineId>) -> String {
     }
 }
 
-fn of_connector(engine: &Engine) -> Option<Diagnosis> {
+fn of_connector(engine: &Engine) -> Option<Finding> {
     let name = &engine.endpoint.name;
-    let (cause, advice) = if let KvConnector::Incompatible(connector) = engine.connector() {
+    let (cause, fix) = if let KvConnector::Incompatible(connector) = engine.connector() {
         let cause = format!("its {connector} needs other kv_transfer_params");
         (cause, USE_NIXL.to_owned())
     } else {
@@ -150,22 +150,22 @@ fn of_connector(engine: &Engine) -> Option<Diagnosis> {
         let cause = format!(
             "its connector is unknown, and the engine at {ended} ended at the first request for a KV transfer"
         );
-        let advice = format!("{USE_NIXL}, or restart the gateway if that end had another cause");
-        (cause, advice)
+        let fix = format!("{USE_NIXL}, or restart the gateway if that end had another cause");
+        (cause, fix)
     };
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Engines,
+        kind: FindingKind::KvConnectorMismatch,
         subject: "KV connectors of prefill engines".to_owned(),
         seen: format!("{name} gets no prompts, because {cause}"),
         expected: "a connector that takes NIXL's kv_transfer_params".to_owned(),
-        advice,
+        fix,
     })
 }
 
 /// A vLLM without a connector ignores `kv_transfer_params` and computes the prompt, so no request fails.
-fn missing_connector(decode: &Engine, snapshot: &PoolSnapshot) -> Option<Diagnosis> {
+fn missing_connector(decode: &Engine, snapshot: &PoolSnapshot) -> Option<Finding> {
     let may_receive = decode.load()?.has_kv_store || decode.connector() == KvConnector::Nixl;
     if may_receive || decode.kind() != Some(EngineKind::Vllm) {
         return None;
@@ -180,15 +180,15 @@ fn missing_connector(decode: &Engine, snapshot: &PoolSnapshot) -> Option<Diagnos
             && prefill.has_version_of(decode)
     })?;
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::KvConnectorMismatch,
         subject: "KV connectors of decode engines".to_owned(),
         seen: format!(
             "{} reports no NIXL connector, so it cannot read the KV cache of {} and computes prompts itself",
             decode.endpoint.name, prefill.endpoint.name
         ),
         expected: "the same connector at prefill and decode engines".to_owned(),
-        advice: "start the decode engine with NixlConnector in --kv-transfer-config".to_owned(),
+        fix: "start the decode engine with NixlConnector in --kv-transfer-config".to_owned(),
     })
 }

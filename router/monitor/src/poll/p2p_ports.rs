@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use common_engine::{EngineLocation, UserTimeout};
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -36,7 +36,7 @@ impl Engine {
         let ports = &self.p2p_ports;
         ports.added.notified().await;
 
-        let diagnoses = Diagnoses::default();
+        let reporter = FindingReporter::default();
         let mut reported = Vec::new();
         loop {
             let watched: Vec<u16> = ports.is_refused.lock().keys().copied().collect();
@@ -49,7 +49,7 @@ impl Engine {
 
             let found = self.refusing_ports();
             if found != reported {
-                diagnoses.set(found.clone());
+                reporter.set(found.clone());
                 reported = found;
             }
 
@@ -69,17 +69,17 @@ impl Engine {
         self.p2p_ports.is_refused.lock().insert(port, is_refused);
     }
 
-    fn refusing_ports(&self) -> Vec<Diagnosis> {
+    fn refusing_ports(&self) -> Vec<Finding> {
         let ports = self.p2p_ports.is_refused.lock();
         let refusing = ports.iter().filter(|(_, is_refused)| **is_refused);
-        let found = refusing.map(|(port, _)| Diagnosis {
+        let found = refusing.map(|(port, _)| Finding {
             level: Level::Warning,
-            part: Part::Engines,
+            kind: FindingKind::P2pPortClosed,
             subject: format!("endpoint {}, port {port}", self.endpoint.name),
             seen: "the engine's p2p port refuses connections: nothing is fetched from it"
                 .to_owned(),
             expected: format!("a p2p tier that listens at {}", self.id.address.ip()),
-            advice: "give the engine a p2p tier, set its VLLM_P2P_SIDE_CHANNEL_HOST to this IP \
+            fix: "give the engine a p2p tier, set its VLLM_P2P_SIDE_CHANNEL_HOST to this IP \
                      address, and name a port other than 5710 in epp.fetch.ports"
                 .to_owned(),
         });

@@ -103,7 +103,7 @@ fn engines_with_the_same_fault_share_a_finding() {
             .seen
             .ends_with("Likewise e2, e3, e4, e5, e6 and 2 more")
     );
-    assert!(found[0].advice.contains("--decode"));
+    assert!(found[0].fix.contains("--decode"));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn an_ignored_rank_is_a_finding_from_the_first_such_request_until_the_upgrade() 
     assert_eq!(engines.findings(), []);
 
     engine.sent_without_rank(RankHeaderApiGroup::Responses);
-    assert!(engines.findings()[0].advice.contains("0.33.0"));
+    assert!(engines.findings()[0].fix.contains("0.33.0"));
     engine.identified(vllm("0.33.0"));
     assert_eq!(engines.findings(), []);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::Descriptions;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use tokio::time::sleep;
 
 use super::registry::Engines;
@@ -78,7 +78,7 @@ async fn log_missing_tokenizers(engines: &Engines) {
 /// An ingestor applies a model's settings by the name in the events. It may get these before it knows an
 /// engine's other names, and a later change of the settings would empty the engine's entries.
 async fn report_unused_settings(engines: &Engines) {
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
     loop {
         sleep(SETTINGS_INTERVAL).await;
 
@@ -87,13 +87,13 @@ async fn report_unused_settings(engines: &Engines) {
             let stored = names.model;
             let settings = engines.settings_of(&catalog, &stored)?;
             let name = &settings.name;
-            (settings.has_event_settings && *name != stored).then(|| Diagnosis {
+            (settings.has_event_settings && *name != stored).then(|| Finding {
                 level: Level::Warning,
-                part: Part::Models,
+                kind: FindingKind::ModelSettingsUnused,
                 subject: format!("model {stored}"),
                 seen: format!("its KV events are indexed without the profile, gpu_only and reports_reuse of {name}"),
                 expected: "these settings under the name that the events have".to_owned(),
-                advice: format!("in models, give {stored} an entry with the same settings"),
+                fix: format!("in models, give {stored} an entry with the same settings"),
             })
         });
         findings.set(unused.collect());

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use proto_model::linking::HashScheme;
 use proto_model::{KeySpace, Lora, Medium};
 use scorer_replica::{KnownPublisher, PublisherWithParkedBlocks, ReplicaContent};
@@ -42,7 +42,7 @@ enum UnlinkedCause {
 pub(super) fn examine(
     engines: &Engines,
     failures: impl Iterator<Item = Option<String>>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut by_cause: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (replica, failure) in engines.replicas.iter().zip(failures) {
@@ -70,7 +70,7 @@ pub(super) fn examine(
         }
     }
 
-    found.extend(by_cause.iter().map(|(cause, names)| cause.diagnosis(names)));
+    found.extend(by_cause.iter().map(|(cause, names)| cause.finding(names)));
     found
 }
 
@@ -144,8 +144,8 @@ fn has_path(engines: &Engines, model: &str, adapter: &str) -> bool {
 }
 
 impl UnlinkedCause {
-    fn diagnosis(self, engines: &BTreeSet<String>) -> Diagnosis {
-        let (subject, reason, advice) = match self {
+    fn finding(self, engines: &BTreeSet<String>) -> Finding {
+        let (subject, reason, fix) = match self {
             Self::HashSettings => (
                 "hash settings",
                 "no known hash settings give the parents' hashes for the prompts that this scorer sees",
@@ -195,28 +195,28 @@ impl UnlinkedCause {
         };
         let seen =
             format!("blocks of {names} wait for parents whose events were missed, and {reason}");
-        warning(subject, seen, advice)
+        warning(FindingKind::UnlinkedBlocks, subject, seen, fix)
     }
 }
 
-fn no_write_access(failure: &str) -> Diagnosis {
+fn no_write_access(failure: &str) -> Finding {
     let seen = format!(
         "this scorer has found blocks that the index asks for, and cannot store them: {failure}"
     );
-    let advice = "if the store is down, bring it back. Otherwise let a scorer that gets prompts write to \
+    let fix = "if the store is down, bring it back. Otherwise let a scorer that gets prompts write to \
                   the store, as it does to record routes";
-    warning("no write access", seen, advice)
+    warning(FindingKind::ScorerCannotWrite, "no write access", seen, fix)
 }
 
-fn warning(subject: &str, seen: String, advice: &str) -> Diagnosis {
-    Diagnosis {
+fn warning(kind: FindingKind, subject: &str, seen: String, fix: &str) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Events,
+        kind,
         subject: format!("unlinked blocks: {subject}"),
         seen,
         expected:
             "an engine's cache is learnt after a few requests; until then it is routed by estimates"
                 .to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     }
 }

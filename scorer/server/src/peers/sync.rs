@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -31,7 +31,7 @@ const SLOW_READ_TIMEOUT: Duration = Duration::from_secs(90);
 /// Applies the changes of the peer's sample to `sample`. There is a finding while the peer is lost or
 /// unheard. Never returns.
 pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>) {
-    let diagnoses = Diagnoses::default();
+    let reporter = FindingReporter::default();
     let location = source.location();
     let mut position = 0;
     let mut pause = Duration::ZERO;
@@ -51,7 +51,7 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
             Ok(answer) => answer,
             Err(_) => {
                 let failure = last_failure.clone().unwrap_or_else(SampleFailure::silence);
-                diagnoses.set(vec![lost_finding(&sample.name, &location, failure)]);
+                reporter.set(vec![lost_finding(&sample.name, &location, failure)]);
                 read.await
             }
         };
@@ -74,7 +74,7 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
                 pause = sample.pause();
                 timeout = READ_TIMEOUT;
                 last_failure = None;
-                diagnoses.set(Vec::from_iter(
+                reporter.set(Vec::from_iter(
                     sample.is_unheard().then(|| unheard_finding(&sample.name)),
                 ));
             }
@@ -95,25 +95,24 @@ pub async fn follow_peer(mut source: impl SampleSource, sample: &Arc<PeerSample>
     }
 }
 
-fn unheard_finding(peer: &str) -> Diagnosis {
-    Diagnosis {
+fn unheard_finding(peer: &str) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Peers,
+        kind: FindingKind::PeerEnginesUnheard,
         subject: format!("engines of peer {peer}"),
         seen: "none of the peer's engines is heard, so no answer names that cluster".to_owned(),
         expected: "engines whose KV events reach the peer's index".to_owned(),
-        advice: "run kvatlas doctor in that cluster, and check its engines and ingestors"
-            .to_owned(),
+        fix: "run kvatlas doctor in that cluster, and check its engines and ingestors".to_owned(),
     }
 }
 
-fn lost_finding(peer: &str, location: &str, failure: SampleFailure) -> Diagnosis {
-    Diagnosis {
+fn lost_finding(peer: &str, location: &str, failure: SampleFailure) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Peers,
+        kind: FindingKind::PeerSampleLost,
         subject: format!("keys of peer {peer}"),
         seen: format!("the peer is lost: {:.400}", failure.seen),
         expected: format!("a sample at {location}"),
-        advice: failure.advice,
+        fix: failure.advice,
     }
 }

@@ -25,7 +25,7 @@ async fn fingerprint_mismatch_reloads_the_replica_and_raises_a_finding() {
     assert_eq!(*script.began.lock(), [None, Some(at), None]);
     assert_eq!(*script.fingerprints.lock(), [None, own, None]);
     assert_eq!((held(&replica, &[1]), held(&replica, &[9])), (0, 1));
-    let mut findings = common_server::diagnosis::current().into_iter();
+    let mut findings = common_server::finding::current().into_iter();
     assert!(findings.any(|it| it.subject == "the copy of store-1"));
 }
 

@@ -68,7 +68,7 @@ fn learning(world: &World) -> LearningInfo {
 }
 
 fn findings() -> Vec<String> {
-    let all = common_server::diagnosis::current().into_iter();
+    let all = common_server::finding::current().into_iter();
     all.filter_map(|found| Some(found.subject.strip_prefix("unlinked blocks: ")?.to_owned()))
         .collect()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::config::ValidationErrors;
-use common_server::diagnosis;
+use common_server::finding;
 use proto_api::v1::{KeySample, PeerEngines, PeerState, SampleKeysRequest, ScoreResponse};
 use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::{GroupNeeds, LocalHash, Medium};
@@ -143,7 +143,7 @@ async fn silent_peer_is_reported_as_lost_until_it_responds() {
         let answer = world.score_tokens("m", prompt()).await;
 
         let is_lost = state == PeerState::Lost;
-        let has_finding = diagnosis::current()
+        let has_finding = finding::current()
             .iter()
             .any(|found| found.subject == "keys of peer silent");
         assert_eq!(answer.peer_states[0].state(), state, "{seconds}");
@@ -343,7 +343,7 @@ async fn peer_has_a_warning_from_a_tenth_of_its_engines_on_and_a_finding_if_none
         assert_eq!(warnings.contains("ailing"), !expected.is_empty());
 
         let is_unheard = answer.peer_states[0].state() == PeerState::Unheard;
-        let has_finding = diagnosis::current()
+        let has_finding = finding::current()
             .iter()
             .any(|found| found.subject == "engines of peer ailing");
         assert_eq!([is_unheard, has_finding], [unheard == 20; 2]);

@@ -67,8 +67,8 @@ fn is_swept(world: &World, medium: Medium) -> bool {
 }
 
 fn findings() -> Vec<String> {
-    let all = common_server::diagnosis::current().into_iter();
-    all.map(|found| format!("{}: {}", found.subject, found.advice))
+    let all = common_server::finding::current().into_iter();
+    all.map(|found| format!("{}: {}", found.subject, found.fix))
         .collect()
 }
 
@@ -138,7 +138,7 @@ async fn finding_about_reused_blocks_ends_with_the_engines_incarnation() {
         ..CacheSize::default()
     };
     let is_reported = || {
-        let mut all = common_server::diagnosis::current().into_iter();
+        let mut all = common_server::finding::current().into_iter();
         all.any(|found| found.seen.contains("the 101 that fit"))
     };
     let world = sweeping(size, true).await;

@@ -10,7 +10,7 @@ use axum::http::{HeaderValue, StatusCode, Uri};
 use common_engine::{
     BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFailureKind,
 };
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use router_monitor::Cause;
@@ -143,7 +143,7 @@ pub(super) async fn compare(
     model: Option<&str>,
     connection: AuthorizedChannel,
     scorer_url: &str,
-) -> Result<Vec<Diagnosis>> {
+) -> Result<Vec<Finding>> {
     let model = model.context("--engine needs --model")?;
     let answers = match engine.tokens(model).await {
         Ok(answers) => answers,
@@ -189,8 +189,8 @@ pub(super) async fn compare(
     Ok(found)
 }
 
-fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKind>) -> Diagnosis {
-    let advice = match tls_fault {
+fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKind>) -> Finding {
+    let fix = match tls_fault {
         None => {
             "check that the engine runs, that this is vLLM's or SGLang's own address, and that no proxy \
              closes this route"
@@ -202,17 +202,17 @@ fn not_compared(url: &str, error: &anyhow::Error, tls_fault: Option<TlsFailureKi
         Some(fault) => Cause::Tls(fault).explain().advice,
     };
 
-    Diagnosis {
+    Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::TokenizeFailing,
         subject: format!("engine {url}"),
         seen: format!("{error:#}"),
         expected: "the tokens of a prompt from its /tokenize".to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     }
 }
 
-fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosis {
+fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Finding {
     let first = ours
         .iter()
         .zip(theirs)
@@ -220,9 +220,9 @@ fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosi
         .count();
     let around = |ids: &[u32]| format!("{:?}", ids.iter().skip(first).take(6).collect::<Vec<_>>());
 
-    Diagnosis {
+    Finding {
         level: Level::Error,
-        part: Part::Models,
+        kind: FindingKind::TokensDiffer,
         subject: format!("model {model}, {name}"),
         seen: format!(
             "{} tokens, from position {first}: {}",
@@ -230,7 +230,7 @@ fn difference(model: &str, name: &str, ours: &[u32], theirs: &[u32]) -> Diagnosi
             around(ours)
         ),
         expected: format!("the engine's {} tokens: {}", theirs.len(), around(theirs)),
-        advice: if first == 0 || ours.len() == theirs.len() {
+        fix: if first == 0 || ours.len() == theirs.len() {
             "the tokenizer probably differs: check that models[].source is the directory that the engine \
              serves (--model, --tokenizer). Otherwise compare the chat templates"
                 .to_owned()

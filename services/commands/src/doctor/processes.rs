@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use common_server::admin::{ProcessReport, ReadinessReport};
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use indexer_ingest::IngestReport;
 use services_overview::{
     ClusterDiagnosticSnapshot, examine_pool_problems, not_ready, refuses_all_requests,
@@ -14,7 +14,7 @@ use crate::cli::{ConnectionArgs, DoctorArgs};
 use crate::compat;
 
 /// Adds the findings of the processes of `--process`.
-pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Diagnosis>) {
+pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Finding>) {
     for url in &args.process {
         add_findings(&args.ask, url, found).await;
     }
@@ -50,7 +50,7 @@ pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut ClusterDiagnosti
 }
 
 /// Returns false if the process does not answer, which is a finding too.
-async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Diagnosis>) -> bool {
+async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Finding>) -> bool {
     let of_process = match fetch_findings(ask, url).await {
         Ok(of_process) => of_process,
         Err(error) => {
@@ -60,13 +60,13 @@ async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Diagnosis
     };
 
     // The process may report to the scorers too, whose subjects end with its name.
-    let is_known = |finding: &&Diagnosis| {
+    let is_known = |finding: &&Finding| {
         let mut known = found.iter();
-        known.any(|known| known.subject.starts_with(&finding.subject) && known.seen == finding.seen)
+        known.any(|known| known.subject.starts_with(&finding.subject) && known.is_like(finding))
     };
     let new = of_process.iter().filter(|finding| !is_known(finding));
     let new: Vec<_> = new
-        .map(|finding| Diagnosis {
+        .map(|finding| Finding {
             subject: format!("{} ({url})", finding.subject),
             ..finding.clone()
         })
@@ -88,7 +88,7 @@ async fn add_ingest_report(
 }
 
 /// A process's unmet readiness conditions and its own findings.
-async fn fetch_findings(ask: &ConnectionArgs, url: &str) -> Result<Vec<Diagnosis>> {
+async fn fetch_findings(ask: &ConnectionArgs, url: &str) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
 
     // The status is ignored, because a 503 has a report too.
@@ -116,25 +116,25 @@ async fn fetch_ingest_report(ask: &ConnectionArgs, url: &str) -> Result<IngestRe
     serde_json::from_str(&text).context("not an ingestor's report")
 }
 
-fn silent_process(url: &str, error: &anyhow::Error) -> Diagnosis {
-    Diagnosis {
+fn silent_process(url: &str, error: &anyhow::Error) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Processes,
+        kind: FindingKind::ProcessUnreachable,
         subject: format!("process at {url}"),
         seen: format!("{error:#}"),
         expected: "its own findings".to_owned(),
-        advice: "start it, or correct --http, --ingestor or --process".to_owned(),
+        fix: "start it, or correct --http, --ingestor or --process".to_owned(),
     }
 }
 
-fn silent_ingestor(url: &str, error: &anyhow::Error) -> Diagnosis {
-    Diagnosis {
+fn silent_ingestor(url: &str, error: &anyhow::Error) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Processes,
+        kind: FindingKind::ProcessUnreachable,
         subject: format!("ingestor at {url}"),
         seen: format!("no report: {error:#}"),
         expected: "the findings of an ingestor, which is where engines connect".to_owned(),
-        advice: "give --ingestor the HTTP address of every ingestor (port 7501), \
+        fix: "give --ingestor the HTTP address of every ingestor (port 7501), \
                  or --http that of the standalone"
             .to_owned(),
     }

@@ -1,6 +1,6 @@
 use std::fs;
 
-use common_server::diagnosis;
+use common_server::finding;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
@@ -37,7 +37,7 @@ impl Followed {
         sleep(RELOAD_INTERVAL * 3).await;
 
         let path = self.file.path().to_str().unwrap();
-        diagnosis::current()
+        finding::current()
             .iter()
             .map(|found| format!("{}: {}", found.subject, found.seen))
             .filter(|found| found.contains(path))

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::BoxFuture;
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
@@ -89,18 +89,18 @@ pub fn follow_policy_model(
     library: Arc<ModelLibrary>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let diagnoses = Diagnoses::default();
+        let reporter = FindingReporter::default();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             match apply_late_policy(configured.clone(), &running, &view, &library) {
-                Ok(()) => diagnoses.set(Vec::new()),
-                Err(error) => diagnoses.set(vec![Diagnosis {
+                Ok(()) => reporter.set(Vec::new()),
+                Err(error) => reporter.set(vec![Finding {
                     level: Level::Error,
-                    part: Part::Setup,
+                    kind: FindingKind::InvalidConfiguration,
                     subject: "the traffic policy's model".to_owned(),
                     seen: format!("{error:#}"),
                     expected: "a policy that fits the models of this process".to_owned(),
-                    advice: "correct the policy or the configuration, and restart the process"
+                    fix: "correct the policy or the configuration, and restart the process"
                         .to_owned(),
                 }]),
             }

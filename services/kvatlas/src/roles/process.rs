@@ -220,7 +220,7 @@ impl Process {
         metrics.register(|registry| {
             common_server::access::register(registry);
             common_server::tls::register(registry);
-            common_server::diagnosis::register(registry);
+            common_server::finding::register(registry);
             common_server::telemetry::register(registry);
             readiness.register(registry);
         });

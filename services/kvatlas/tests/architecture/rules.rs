@@ -59,7 +59,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "socket",
             "config",
             "metrics",
-            "diagnosis",
+            "finding",
             "telemetry",
             "drain",
             "tls",

@@ -25,7 +25,7 @@ fn shortage_of_open_files_is_reported_until_the_limit_is_lifted() {
     standalone.logged("nearly all of its 3 open files");
 
     prlimit(process, Resource::Nofile, usual).unwrap();
-    standalone.logged("open files: mended");
+    standalone.logged("open files: resolved");
     for resource in ["open_files", "memory", "disk"] {
         let series = format!("kvatlas_process_limit_utilization{{resource=\"{resource}\"}}");
         wait_for(&series, || {

@@ -3,7 +3,8 @@
 
 use std::collections::HashSet;
 
-use indexer_ingest::{FindingKind, IngestReport, IngestorMonitor};
+use common_server::finding::FindingKind;
+use indexer_ingest::{IngestReport, IngestorMonitor};
 use scorer_server::Scorer;
 use tokio::time::sleep;
 

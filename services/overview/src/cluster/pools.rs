@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common_server::diagnosis::some_names;
+use common_server::finding::some_names;
 use router_admin::{EndpointListing, PoolListing};
 
 use super::processes::{ProcessState, Processes};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use common_live::StatusSections;
-use common_server::diagnosis::Diagnosis;
+use common_server::finding::Finding;
 use indexer_ingest::IngestReport;
 use router_admin::EndpointListing;
 use router_decision::QueuedModel;
@@ -50,7 +50,7 @@ pub(crate) struct ProcessStatus {
     pub(crate) identity: ProcessDescription,
     pub(crate) phase: LifecyclePhase,
     /// What is wrong with the process itself, or is known only to it.
-    pub(crate) findings: Vec<Diagnosis>,
+    pub(crate) findings: Vec<Finding>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use indexer_ingest::{EngineOutage, EventSocketAvailability};
 
 use super::pooled::PooledEngine;
@@ -52,21 +52,22 @@ impl MissingEventsCause {
         }
     }
 
-    pub(super) fn finding(&self, name: &str, address: SocketAddr) -> Diagnosis {
-        let (seen, advice) = self.in_words(address);
-        let (level, part) = match self {
-            Self::Down(outage) => (outage.level, Part::Engines),
-            Self::WantsKey | Self::NoModel => (Level::Warning, Part::Engines),
-            _ => (Level::Warning, Part::Events),
+    pub(super) fn finding(&self, name: &str, address: SocketAddr) -> Finding {
+        let (seen, fix) = self.in_words(address);
+        let (level, kind) = match self {
+            Self::Down(outage) => (outage.level, FindingKind::of_engine_outage(outage.level)),
+            Self::WantsKey => (Level::Warning, FindingKind::EngineKeyRefused),
+            Self::NoModel => (Level::Warning, FindingKind::EngineNoModels),
+            _ => (Level::Warning, FindingKind::NoEvents),
         };
 
-        Diagnosis {
+        Finding {
             level,
-            part,
+            kind,
             subject: format!("endpoint {name}"),
             seen: format!("no KV events reach the index: {seen}"),
             expected: "an ingestor that receives its KV events".to_owned(),
-            advice: advice.to_owned(),
+            fix: fix.to_owned(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use common_server::diagnosis::Diagnosis;
+use common_server::finding::Finding;
 use common_server::metrics::{Gauge, Metrics, Registry};
 use parking_lot::Mutex;
 use proto_api::v1::EndpointInfo;
@@ -13,7 +13,7 @@ use crate::names::publisher_name;
 pub(crate) struct CoverageGauges {
     missing: Gauge,
     lost: Gauge,
-    logged: Mutex<BTreeMap<EngineKey, Diagnosis>>,
+    logged: Mutex<BTreeMap<EngineKey, Finding>>,
 }
 
 impl CoverageGauges {
@@ -56,8 +56,8 @@ impl CoverageGauges {
                 finding.log();
             }
         }
-        for mended in logged.values() {
-            tracing::info!("{}: mended", mended.subject);
+        for resolved in logged.values() {
+            resolved.log_resolved();
         }
         *logged = missing;
     }

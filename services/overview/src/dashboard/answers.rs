@@ -1,6 +1,6 @@
 //! The parts that several JSON answers share, and those that commands read again.
 
-use common_server::diagnosis::Diagnosis;
+use common_server::finding::Finding;
 use proto_api::v1::{EndpointInfo, PeerStats, StatsResponse};
 use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl AnswerScope {
 /// The answer of `GET /v1/findings`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FindingsAnswer {
-    pub findings: Vec<Diagnosis>,
+    pub findings: Vec<Finding>,
     pub processes: Vec<ListedProcess>,
     /// `None` without a scorer.
     pub index: Option<IndexSummary>,
@@ -70,7 +70,7 @@ pub struct ListedProcess {
     /// Of a picker.
     pools: Vec<String>,
     /// Of a process that has gone, its last ones.
-    findings: Vec<Diagnosis>,
+    findings: Vec<Finding>,
 }
 
 impl ListedProcess {

@@ -10,7 +10,7 @@ use axum::response::Json;
 use axum::routing::get;
 use axum::{Extension, Router};
 use common_server::access::Caller;
-use common_server::diagnosis::{Diagnosis, summarize};
+use common_server::finding::{Finding, summarize};
 use futures::future::BoxFuture;
 use proto_api::Failure;
 use router_admin::{PoolLister, PoolListing};
@@ -105,9 +105,9 @@ impl ChartTimeRange {
 
 #[derive(Serialize)]
 struct OverviewAnswer {
-    findings: Vec<Diagnosis>,
+    findings: Vec<Finding>,
     /// As `kvatlas doctor` prints them.
-    merged_findings: Vec<Diagnosis>,
+    merged_findings: Vec<Finding>,
     engines: Vec<ComponentStatus>,
     /// A picker is known, and the engines are those of pools. Otherwise they are the index's and the ingestors'.
     has_pool: bool,

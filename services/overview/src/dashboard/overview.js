@@ -17,7 +17,7 @@ import { enginesOf } from './trouble.js';
  *   prompt_tokens: number, cached_tokens: number, unreported_tokens: number, estimated_tokens?: number, from_metrics_tokens?: number,
  *   saved_seconds: number, first_token: Latency, answer: Latency}} Figures
  * @typedef {{name: string, address: string, state: string, models: string[], disagreement?: string, cluster?: string}} Member
- * @typedef {{level: string, subject: string, seen: string, expected: string, advice: string}} Finding
+ * @typedef {{level: string, kind?: string, subject: string, seen: string, expected: string, advice: string}} Finding
  * @typedef {{name: string, role: string, version: string, state: string, started_at_ms: number, gone_seconds: number | null,
  *   pools: string[], findings: Finding[]}} Process
  * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay

@@ -187,12 +187,12 @@ export function showVerdict(tone, text, aside) {
 }
 
 /** @param {Finding} finding */
-export function article({ level, subject, seen, expected, advice }) {
+export function article({ level, kind, subject, seen, expected, advice }) {
   const names = subject.replace(/(^|, )(endpoint |default\/)/g, '$1');
   return box('article', '',
     box('span', `state ${level === 'error' ? 'bad' : 'warn'}`, level),
     box('div', '',
       box('h3', '', plain(seen, 700)),
-      box('p', '', plain(names, 500), box('span', 'faint', ` · expected: ${plain(expected, 500)}`)),
+      box('p', '', plain(names, 500), box('span', 'faint', ` · ${kind ? `${plain(kind, 100)} · ` : ''}expected: ${plain(expected, 500)}`)),
       box('p', '', box('span', 'faint', 'Fix: '), plain(advice, 1_000))));
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
+use common_server::finding::{Finding, FindingKind, Level, some_names};
 
 use crate::cluster::{Backlog, SaturatedModel, ThrashingModel};
 use crate::names::FIXED_POOL;
@@ -12,7 +12,7 @@ const LONG_WAIT_S: u64 = 5;
 
 /// One finding for each model that is saturated, or whose requests wait long. Both together are an error.
 /// Another is for a model whose conversations evict each other.
-pub(super) fn diagnose(backlog: &Backlog) -> Vec<Diagnosis> {
+pub(super) fn diagnose(backlog: &Backlog) -> Vec<Finding> {
     let waiting_long = backlog
         .waiting
         .iter()
@@ -30,10 +30,10 @@ pub(super) fn diagnose(backlog: &Backlog) -> Vec<Diagnosis> {
         .collect()
 }
 
-fn of_thrashing(thrashing: &ThrashingModel) -> Diagnosis {
-    Diagnosis {
+fn of_thrashing(thrashing: &ThrashingModel) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Calls,
+        kind: FindingKind::CacheThrashing,
         subject: match thrashing.model.as_str() {
             "" => "caches".to_owned(),
             model => format!("caches of {model}"),
@@ -44,14 +44,13 @@ fn of_thrashing(thrashing: &ThrashingModel) -> Diagnosis {
             thrashing.live_percent, thrashing.lost_percent
         ),
         expected: "each turn finds its context cached".to_owned(),
-        advice:
-            "add engines or cache, or let new conversations wait for room with --admit-by-cache \
+        fix: "add engines or cache, or let new conversations wait for room with --admit-by-cache \
                  (epp.flow_control.by_cache)"
-                .to_owned(),
+            .to_owned(),
     }
 }
 
-fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
+fn of_model(backlog: &Backlog, model: &str) -> Finding {
     let saturated: Vec<_> = backlog
         .saturated
         .iter()
@@ -76,7 +75,7 @@ fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
         seen.push(format!("{held} of them wait for room in the caches"));
     }
 
-    let advice = if saturated.is_empty() && held > 0 {
+    let fix = if saturated.is_empty() && held > 0 {
         "add engines or cache; kvatlas_epp_engines_needed says how many engines the conversations need"
     } else if saturated.is_empty() {
         "see whether an engine of the model is up, and whether a tenant is at its limit \
@@ -85,20 +84,20 @@ fn of_model(backlog: &Backlog, model: &str) -> Diagnosis {
         "add engines, or send less; epp.policy.saturated_waiting and saturated_kv_usage say when an \
          engine is saturated"
     };
-    Diagnosis {
+    Finding {
         level: if waits_long && !saturated.is_empty() {
             Level::Error
         } else {
             Level::Warning
         },
-        part: Part::Calls,
+        kind: FindingKind::RequestsWaiting,
         subject: match model {
             "" => "requests".to_owned(),
             model => format!("requests for {model}"),
         },
         seen: seen.join("; "),
         expected: "an engine that has capacity for the next request".to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     }
 }
 
@@ -155,9 +154,9 @@ mod tests {
             panic!("expected one finding for each model");
         };
         assert!(held.seen.ends_with("2 of them wait for room in the caches"));
-        assert!(held.advice.starts_with("add engines or cache"));
+        assert!(held.fix.starts_with("add engines or cache"));
         assert!(thrashing.seen.contains("140 % of the caches"));
-        assert!(thrashing.advice.contains("--admit-by-cache"));
+        assert!(thrashing.fix.contains("--admit-by-cache"));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::tls::RejectedHandshakes;
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::{QueryTotals, TypicalFailure};
@@ -38,7 +38,7 @@ pub(crate) struct FailingCallsCheck {
     previous_handshakes: u64,
     /// Whether rejected handshakes were most of the faults in the last sample that had any.
     is_about_handshakes: bool,
-    found: Diagnoses,
+    found: FindingReporter,
 }
 
 impl FailingCallsCheck {
@@ -90,7 +90,7 @@ impl FailingCallsCheck {
         self.samples.push_back(gained);
     }
 
-    fn diagnose(&self, typical: &TypicalFailure) -> Option<Diagnosis> {
+    fn diagnose(&self, typical: &TypicalFailure) -> Option<Finding> {
         let failing_samples = self.samples.iter().filter(|sample| sample.faults() > 0);
         let calls: u64 = self.samples.iter().map(|sample| sample.calls).sum();
         let faults: u64 = self.samples.iter().map(QueryTotals::faults).sum();
@@ -106,13 +106,13 @@ impl FailingCallsCheck {
             Some(address) => address.to_string(),
             None => "this process's picker".to_owned(),
         };
-        Some(Diagnosis {
+        Some(Finding {
             level: if faults == calls {
                 Level::Error
             } else {
                 Level::Warning
             },
-            part: Part::Calls,
+            kind: FindingKind::ScoreFailing,
             subject: "Score calls".to_owned(),
             seen: format!(
                 "{:.0} % of the calls fail. A recent one came from {caller}, and ended with {}",
@@ -120,7 +120,7 @@ impl FailingCallsCheck {
                 typical.reason
             ),
             expected: "an answer to every call".to_owned(),
-            advice: advice_for(typical.status).to_owned(),
+            fix: fix_for(typical.status).to_owned(),
         })
     }
 }
@@ -133,7 +133,7 @@ fn as_failure(handshakes: RejectedHandshakes) -> TypicalFailure {
     }
 }
 
-fn advice_for(status: u16) -> &'static str {
+fn fix_for(status: u16) -> &'static str {
     match status {
         REJECTED_HANDSHAKE => {
             "if that caller is yours, let it use TLS with the present certificate authority of this \
@@ -172,7 +172,7 @@ mod tests {
         check: &mut FailingCallsCheck,
         answers: u32,
         failures: &[(u16, CallOrigin)],
-    ) -> Option<Diagnosis> {
+    ) -> Option<Finding> {
         let mut totals = check.previous.clone();
         for _ in 0..answers {
             totals.count_answer(1, 0, Duration::ZERO);

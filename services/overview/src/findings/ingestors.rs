@@ -3,26 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use indexer_ingest::IngestReport;
 
 use super::publisher_context::PublisherDiagnosticEvidence;
 use crate::coverage::Departures;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
-const EXPLAINS_TRUST: [&str; 5] = [
-    "unreadable",
-    "clock_went_back",
-    "no_replay",
-    "shared_name",
-    "shared_socket",
+const EXPLAINS_TRUST: [FindingKind; 5] = [
+    FindingKind::Unreadable,
+    FindingKind::ClockWentBack,
+    FindingKind::NoReplay,
+    FindingKind::SharedName,
+    FindingKind::SharedSocket,
 ];
-
-/// The kind of an ingestor's finding about messages that it could not recover.
-const LOST: &str = "lost";
-
-/// The kind of finding about an offload tier's events, which leave the other tiers' entries right.
-const ODD_TIER: &str = "odd_tier";
 
 /// What all ingestors together know of publishers.
 pub(super) fn publisher_context(
@@ -36,9 +30,9 @@ pub(super) fn publisher_context(
 
     for report in reports {
         for finding in &report.findings {
-            if EXPLAINS_TRUST.contains(&finding.kind.as_str()) {
+            if EXPLAINS_TRUST.contains(&finding.kind()) {
                 context.explained.insert(&finding.subject);
-            } else if finding.kind == LOST {
+            } else if finding.kind() == FindingKind::Lost {
                 context.with_losses.insert(&finding.subject);
             }
         }
@@ -74,33 +68,36 @@ pub(super) fn diagnose(
     reports: &[Arc<IngestReport>],
     departures: &Departures,
     is_index_known: bool,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let mut found = Vec::new();
 
     // Several ingestors may subscribe to the same engine, and then have the same findings.
     let mut listed = BTreeSet::new();
     for finding in reports.iter().flat_map(|report| &report.findings) {
+        let kind = finding.kind();
+
         // The index says whether a loss still matters, so `trust` reports it.
-        if finding.kind == LOST && is_index_known {
+        if kind == FindingKind::Lost && is_index_known {
             continue;
         }
 
         if listed.insert((&finding.kind, &finding.subject)) {
-            let level = if finding.kind == ODD_TIER {
+            // The other tiers' entries stay right.
+            let level = if kind == FindingKind::OddTier {
                 Level::Warning
             } else {
                 Level::Error
             };
-            found.push(Diagnosis {
+            found.push(Finding {
                 level,
-                part: Part::Events,
+                kind,
                 subject: format!(
                     "{} ({}, {} times)",
                     finding.subject, finding.kind, finding.count
                 ),
                 seen: finding.seen.clone(),
                 expected: finding.expected.clone(),
-                advice: finding.advice.clone(),
+                fix: finding.fix.clone(),
             });
         }
     }
@@ -108,13 +105,13 @@ pub(super) fn diagnose(
     let context = publisher_context(reports, false);
     for &publisher in &context.disconnected {
         if !context.may_be_idle(publisher) && !departures.contains(publisher) {
-            found.push(Diagnosis {
+            found.push(Finding {
                 level: Level::Warning,
-                part: Part::Events,
+                kind: FindingKind::EngineUnheard,
                 subject: publisher.to_owned(),
                 seen: "no connection delivers its KV events any more".to_owned(),
                 expected: "a connection for as long as the engine runs".to_owned(),
-                advice: "if the engine is gone: kvatlas forget CLUSTER/ADDRESS, or wait for \
+                fix: "if the engine is gone: kvatlas forget CLUSTER/ADDRESS, or wait for \
                          ingest.forget_after"
                     .to_owned(),
             });
@@ -158,7 +155,7 @@ mod tests {
             subject: "a".to_owned(),
             seen: "3 messages missing".to_owned(),
             expected: String::new(),
-            advice: String::new(),
+            fix: String::new(),
             count: 1,
         };
         let reports = [lost(), lost()].map(|finding| IngestReport {

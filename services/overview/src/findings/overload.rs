@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use router_decision::{DecisionStats, FallbackReason};
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::QueryTotals;
@@ -18,7 +18,7 @@ const REFUSED_SHARE_MAX: f64 = 0.01;
 /// Fewer refusals are no overload, however few queries there are.
 const REFUSALS_MIN: u64 = 10;
 
-const ADVICE: &str = "add scorers (in the chart: scorer.replicas, or the autoscaler's \
+const FIX: &str = "add scorers (in the chart: scorer.replicas, or the autoscaler's \
                       maxReplicas), or give the scorers' processes more CPU";
 
 /// Keeps this process's findings about overload current.
@@ -26,7 +26,7 @@ const ADVICE: &str = "add scorers (in the chart: scorer.replicas, or the autosca
 pub(crate) struct OverloadCheck {
     queries: RefusalWindow,
     decisions: RefusalWindow,
-    found: Diagnoses,
+    found: FindingReporter,
 }
 
 impl OverloadCheck {
@@ -38,41 +38,41 @@ impl OverloadCheck {
         self.found.set(found);
     }
 
-    fn examine_scorer(&mut self, totals: &QueryTotals) -> Option<Diagnosis> {
+    fn examine_scorer(&mut self, totals: &QueryTotals) -> Option<Finding> {
         let percent = self.queries.excessive_percent(RefusalCounts {
             all: totals.calls,
             refused: totals.refused,
         })?;
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Calls,
+            kind: FindingKind::ScorerOverload,
             subject: "scorer overload".to_owned(),
             seen: format!(
                 "the scorer is overloaded, and has refused {percent:.0} % of its queries in the \
                  last {WINDOW_S} s"
             ),
             expected: "an answer to every query".to_owned(),
-            advice: ADVICE.to_owned(),
+            fix: FIX.to_owned(),
         })
     }
 
-    fn examine_picker(&mut self, stats: &DecisionStats) -> Option<Diagnosis> {
+    fn examine_picker(&mut self, stats: &DecisionStats) -> Option<Finding> {
         let percent = self.decisions.excessive_percent(RefusalCounts {
             all: stats.modes.iter().map(|mode| mode.get()).sum(),
             refused: stats.fallbacks[FallbackReason::ScorerBusy as usize].get(),
         })?;
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Calls,
+            kind: FindingKind::ScoreThrottling,
             subject: "Score throttling".to_owned(),
             seen: format!(
                 "{percent:.0} % of the requests in the last {WINDOW_S} s were routed without the \
                  index, because the scorers are overloaded"
             ),
             expected: "an answer to every query".to_owned(),
-            advice: ADVICE.to_owned(),
+            fix: FIX.to_owned(),
         })
     }
 }
@@ -129,7 +129,7 @@ mod tests {
         for _ in 0..WINDOW_S / SAMPLE_S {
             let finding = check.examine_scorer(&totals).unwrap();
             assert!(finding.seen.contains("refused 2 %"), "{}", finding.seen);
-            assert!(finding.advice.starts_with("add scorers"));
+            assert!(finding.fix.starts_with("add scorers"));
         }
         assert_eq!(check.examine_scorer(&totals), None);
     }

@@ -1,12 +1,12 @@
 //! Checks of pickers' pools.
 
-use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
+use common_server::finding::{Finding, FindingKind, Level, some_names};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
 use crate::compat;
 
 /// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
-pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
+pub(super) fn diagnose(pool: &PoolListing) -> Vec<Finding> {
     let mut found = Vec::new();
 
     for endpoint in pool
@@ -24,7 +24,7 @@ pub(super) fn diagnose(pool: &PoolListing) -> Vec<Diagnosis> {
     found
 }
 
-fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
+fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Finding> {
     let names: Vec<_> = pool
         .distinct_endpoints()
         .filter(|endpoint| endpoint.is_bypassed && !endpoint.drained)
@@ -34,16 +34,16 @@ fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
         return None;
     }
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::PrefillBypassed,
         subject: "prefill engines".to_owned(),
         seen: format!(
             "chosen for prompts, but idle: {}. The decode engines compute these prompts themselves",
             some_names(&names)
         ),
         expected: "a gateway or a sidecar that sends each prompt to its prefill engine".to_owned(),
-        advice: "for kvatlas gateway, set gateway.hand_over (in the chart, \
+        fix: "for kvatlas gateway, set gateway.hand_over (in the chart, \
                  gateway.disaggregatedPrefill); otherwise run llm-d's sidecar in the decode pods, and \
                  route to its port"
             .to_owned(),
@@ -51,19 +51,19 @@ fn bypassed_prefill_engines(pool: &PoolListing) -> Option<Diagnosis> {
 }
 
 /// The problems of a pool's source and of host name lookups.
-pub fn examine_pool_problems(problems: &[String]) -> Vec<Diagnosis> {
-    let finding = |problem: &String| Diagnosis {
+pub fn examine_pool_problems(problems: &[String]) -> Vec<Finding> {
+    let finding = |problem: &String| Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::PoolUnreadable,
         subject: "pool".to_owned(),
         seen: problem.clone(),
         expected: "a pool definition that can be read and is valid".to_owned(),
-        advice: "fix the reported problem; the pool is reloaded automatically".to_owned(),
+        fix: "fix the reported problem; the pool is reloaded automatically".to_owned(),
     };
     problems.iter().map(finding).collect()
 }
 
-fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
+fn disagreement(endpoint: &EndpointListing) -> Option<Finding> {
     let states = endpoint.disagreement.as_ref()?;
     let kind = if endpoint.peer.is_some() {
         "peer"
@@ -71,13 +71,13 @@ fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
         "endpoint"
     };
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::PickersDisagree,
         subject: format!("{kind} {}", endpoint.qualified_name()),
         seen: format!("pickers disagree: {states}"),
         expected: "one state at all pickers of its pool".to_owned(),
-        advice:
+        fix:
             "check the network between these pickers and the endpoint, and whether it was added or \
                  drained at only some of them; an engine in epp.endpoints reaches all pickers and ingestors"
                 .to_owned(),
@@ -85,7 +85,7 @@ fn disagreement(endpoint: &EndpointListing) -> Option<Diagnosis> {
 }
 
 /// The finding for a pool that refuses every request, although its engines may all work.
-pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> {
+pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Finding> {
     let takes_requests = |endpoint: &EndpointListing| {
         endpoint.decodes() && !endpoint.drained && !endpoint.is_worker()
     };
@@ -93,7 +93,7 @@ pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> 
         return None;
     }
 
-    let (seen, advice) = if endpoints.iter().all(EndpointListing::is_worker) {
+    let (seen, fix) = if endpoints.iter().all(EndpointListing::is_worker) {
         (
             "it has only workers of engines on several nodes",
             "list the node that serves HTTP, or select the leader's pod",
@@ -109,45 +109,45 @@ pub fn refuses_all_requests(endpoints: &[EndpointListing]) -> Option<Diagnosis> 
             "add one with --decode, or with the label llm-d.ai/role: decode",
         )
     };
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Engines,
+        kind: FindingKind::PoolRefusesRequests,
         subject: "pool".to_owned(),
         seen: format!("{seen}, so requests get 503"),
         expected: "an engine that takes requests".to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     })
 }
 
 /// The reason why a peer does not answer is among the findings of the process.
-fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Diagnosis> {
+fn diagnose_peer(endpoint: &EndpointListing, peer: &ListedPeer) -> Option<Finding> {
     let seen = match &endpoint.cause {
         Some(cause) => format!("{}: {}", endpoint.state, cause.seen),
         None if peer.ranks == 0 => "no engine works there".to_owned(),
         None => return None,
     };
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Peers,
+        kind: FindingKind::PeerDown,
         subject: format!("peer {}", endpoint.qualified_name()),
         seen,
         expected: format!("a cluster that serves at {}", endpoint.url),
-        advice: "check the link, and run kvatlas doctor in that cluster".to_owned(),
+        fix: "check the link, and run kvatlas doctor in that cluster".to_owned(),
     })
 }
 
-fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
+fn diagnose_engine(endpoint: &EndpointListing) -> Option<Finding> {
     let subject = format!("endpoint {}", endpoint.qualified_name());
     let url = &endpoint.url;
 
     if let Some(cause) = &endpoint.cause {
-        return Some(Diagnosis {
+        return Some(Finding {
             level: cause.level,
-            part: Part::Engines,
+            kind: FindingKind::of_engine_outage(cause.level),
             subject,
             seen: format!("{}: {}", endpoint.state, cause.seen),
             expected: format!("an engine that serves at {url}"),
-            advice: cause.advice.clone(),
+            fix: cause.advice.clone(),
         });
     }
     if endpoint.load.is_some() {
@@ -155,13 +155,13 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
     }
 
     if endpoint.state == "up" && endpoint.models.is_empty() {
-        return Some(Diagnosis {
+        return Some(Finding {
             level: Level::Warning,
-            part: Part::Engines,
+            kind: FindingKind::EngineNoModels,
             subject,
             seen: format!("{url} has neither a list of models nor metrics"),
             expected: "an inference engine".to_owned(),
-            advice: "check the port; epp.scrape.key_file names the engines' API key".to_owned(),
+            fix: "check the port; epp.scrape.key_file names the engines' API key".to_owned(),
         });
     }
 
@@ -171,7 +171,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
         None => compat::metrics_path(endpoint)?,
     };
     let seen = format!("no load from {url}{path} at {}", endpoint.address);
-    let (seen, advice) = match &endpoint.no_load {
+    let (seen, fix) = match &endpoint.no_load {
         Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),
         None => (
             seen,
@@ -181,13 +181,13 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Diagnosis> {
              engines' API key",
         ),
     };
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Engines,
+        kind: FindingKind::EngineNoMetrics,
         subject,
         seen,
         expected: "metrics, without which only KVAtlas's own requests count as load".to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     })
 }
 
@@ -205,7 +205,7 @@ mod tests {
             "no_load": {"level": "warning", "seen": "too slow", "advice": "wait longer"},
         });
         let found = diagnose_engine(&serde_json::from_value(endpoint).unwrap()).unwrap();
-        assert!(found.seen.ends_with(": too slow") && found.advice == "wait longer");
+        assert!(found.seen.ends_with(": too slow") && found.fix == "wait longer");
     }
 
     #[test]
@@ -223,6 +223,6 @@ mod tests {
         let found = diagnose(&pool.unwrap());
         assert_eq!(found.len(), 1);
         assert!(found[0].seen.contains("prefill-1, prefill-3."));
-        assert!(found[0].advice.contains("gateway.hand_over"));
+        assert!(found[0].fix.contains("gateway.hand_over"));
     }
 }

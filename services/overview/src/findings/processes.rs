@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::ScorerLinkState;
-use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
-use indexer_store_raft::reports_absent_members;
+use common_server::finding::{Finding, FindingKind, Level, some_names, text_of_first};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::onsets::Onsets;
@@ -14,12 +13,12 @@ use crate::onsets::Onsets;
 const SCORER_GRACE: Duration = Duration::from_secs(20);
 
 /// A finding that several processes have is listed once, with their names.
-pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<Diagnosis> {
+pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<Finding> {
     if let [only] = processes.all() {
         return only.status.process.findings.clone();
     }
 
-    let mut shared: Vec<(&Diagnosis, Vec<&str>)> = Vec::new();
+    let mut shared: Vec<(Vec<&Finding>, Vec<&str>)> = Vec::new();
     for process in processes.present() {
         if is_in_rollout(process, processes) {
             continue;
@@ -27,25 +26,40 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<D
 
         let name = process.identity().name.as_str();
         let may_be_cut_off = is_node_outside_majority(process, processes);
-        let own = &process.status.process.findings;
-        for finding in own {
-            if reports_absent_members(finding) && (may_be_cut_off || is_named_in(finding, own)) {
+        for finding in &process.status.process.findings {
+            // A node that is itself cut off misses all others.
+            let misses_members = matches!(
+                finding.kind,
+                FindingKind::StoreNodeAbsent | FindingKind::StoreNoMajority
+            );
+            if misses_members && may_be_cut_off {
                 continue;
             }
 
-            let same = shared
-                .iter_mut()
-                .find(|(known, names)| is_same(known, finding) && !names.contains(&name));
+            let same = shared.iter_mut().find(|(alike, names)| {
+                alike[0].subject == finding.subject
+                    && alike[0].is_like(finding)
+                    && !names.contains(&name)
+            });
             match same {
-                Some((_, names)) => names.push(name),
-                None => shared.push((finding, vec![name])),
+                Some((alike, names)) => {
+                    alike.push(finding);
+                    names.push(name);
+                }
+                None => shared.push((vec![finding], vec![name])),
             }
         }
     }
 
-    let with_names = shared.into_iter().map(|(finding, names)| Diagnosis {
-        subject: format!("{} ({})", finding.subject, some_names(&names)),
-        ..finding.clone()
+    let with_names = shared.into_iter().map(|(alike, names)| {
+        // A process of an older release names no kind.
+        let with_kind = alike.iter().find(|finding| finding.kind.name().is_some());
+        Finding {
+            kind: with_kind.unwrap_or(&alike[0]).kind,
+            subject: format!("{} ({})", alike[0].subject, some_names(&names)),
+            seen: text_of_first(&alike, |finding| &finding.seen),
+            ..alike[0].clone()
+        }
     });
     let all = processes.all().iter();
     let vanished = all.filter(|process| process.state == ProcessState::Vanished);
@@ -57,7 +71,7 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<D
 
 /// Where scorers or store nodes report to each other, ingestors are expected to report too. Without one
 /// the index stops changing, and the store cannot tell that from idle engines.
-fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnosis> {
+fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Finding> {
     // An ingestor of an older release, or one without `epp.scorers`, fills the index and never reports.
     let has_reported = |process: &ClusterProcess| process.status.publishers.is_some();
     if !is_index_empty && !processes.all().iter().any(has_reported) {
@@ -75,13 +89,13 @@ fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Diagnos
         return None;
     }
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Processes,
+        kind: FindingKind::NoIngestor,
         subject: "ingestors".to_owned(),
         seen: "no ingestor reports to the scorers".to_owned(),
         expected: "an ingestor, without which the index does not follow the engines".to_owned(),
-        advice: "start one; if one runs, give it --scorer or epp.scorers".to_owned(),
+        fix: "start one; if one runs, give it --scorer or epp.scorers".to_owned(),
     })
 }
 
@@ -103,52 +117,30 @@ fn is_node_outside_majority(process: &ClusterProcess, processes: &Processes) -> 
         && has_ready_replica(process, processes)
 }
 
-/// The finding about a lost majority names each absent node, with the reason.
-fn is_named_in(absent: &Diagnosis, findings: &[Diagnosis]) -> bool {
-    let with_reason = format!("{}: {}", absent.subject, absent.seen);
-    findings
-        .iter()
-        .any(|other| other.seen.contains(&with_reason))
-}
-
 fn has_ready_replica(process: &ClusterProcess, processes: &Processes) -> bool {
     processes.present().any(|other| {
         other.state == ProcessState::Ready && other.identity().role == process.identity().role
     })
 }
 
-/// What was seen may differ in a count or an age, and in the error with which a store node was missed.
-fn is_same(one: &Diagnosis, other: &Diagnosis) -> bool {
-    let words = |finding: &Diagnosis| {
-        finding
-            .seen
-            .replace(|letter: char| letter.is_ascii_digit(), "")
-    };
-    if one.subject != other.subject || one.level != other.level {
-        return false;
-    }
-
-    words(one) == words(other) || (reports_absent_members(one) && one.advice == other.advice)
-}
-
-fn has_vanished(process: &ClusterProcess) -> Diagnosis {
+fn has_vanished(process: &ClusterProcess) -> Finding {
     let identity = process.identity();
-    Diagnosis {
+    Finding {
         level: Level::Warning,
-        part: Part::Processes,
+        kind: FindingKind::ProcessVanished,
         subject: format!("{} {}", identity.role, identity.name),
         seen: "it has vanished without shutting down: it crashed, was killed, hangs, or lost its \
                connection"
             .to_owned(),
         expected: "a process that reports to the scorers until it is told to stop".to_owned(),
-        advice: "see its log and its machine; this finding ends when it reports again, when \
+        fix: "see its log and its machine; this finding ends when it reports again, when \
                  another process of its role starts, or after 15 minutes"
             .to_owned(),
     }
 }
 
 /// The finding of a process whose streams to all scorers have failed.
-pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<Diagnosis> {
+pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<Finding> {
     let mut seen = "no name in epp.scorers has an address".to_owned();
     for (scorer, state) in links {
         let ScorerLinkState::Failed(reason) = state else {
@@ -157,18 +149,17 @@ pub(crate) fn reaches_no_scorer(links: &[(String, ScorerLinkState)]) -> Option<D
         seen = format!("no scorer takes this process's status; {scorer}: {reason}");
     }
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Processes,
+        kind: FindingKind::NoScorer,
         subject: "scorers".to_owned(),
         seen,
         expected:
             "a scorer that runs. Without one, Score fails, and doctor knows only this process"
                 .to_owned(),
-        advice:
-            "start a scorer, or correct epp.scorers; with access.clients this process needs the \
+        fix: "start a scorer, or correct epp.scorers; with access.clients this process needs the \
              `write` permission"
-                .to_owned(),
+            .to_owned(),
     })
 }
 
@@ -178,7 +169,7 @@ pub(crate) fn unreached_scorers(
     names: &[(String, Vec<SocketAddr>)],
     links: &[(String, ScorerLinkState)],
     onsets: &Onsets<String>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let mut unreached: Vec<_> = names
         .iter()
         .filter_map(|(name, addresses)| Some((name, why_unreached(addresses, links)?)))
@@ -186,13 +177,13 @@ pub(crate) fn unreached_scorers(
     onsets.note(unreached.iter().map(|(name, _)| String::clone(name)));
     unreached.retain(|(name, _)| onsets.has_lasted(name, SCORER_GRACE));
 
-    let finding = |(name, reason)| Diagnosis {
+    let finding = |(name, reason)| Finding {
         level: Level::Warning,
-        part: Part::Processes,
+        kind: FindingKind::ScorerUnreachable,
         subject: format!("scorer {name}"),
         seen: format!("it cannot be reached: {reason}"),
         expected: "a scorer at each entry of epp.scorers".to_owned(),
-        advice: "start the scorer, check the network to its gRPC port, or correct epp.scorers \
+        fix: "start the scorer, check the network to its gRPC port, or correct epp.scorers \
                  (--scorer)"
             .to_owned(),
     };
@@ -223,13 +214,13 @@ mod tests {
     use crate::cluster::{LifecyclePhase, ProcessDescription, ProcessStatus, Status};
 
     fn process(name: &str, phase: LifecyclePhase, seen: &[&str]) -> ClusterProcess {
-        let finding = |seen: &&str| Diagnosis {
+        let finding = |seen: &&str| Finding {
             level: Level::Error,
-            part: Part::Index,
+            kind: FindingKind::IndexStale,
             subject: "replica".to_owned(),
             seen: (*seen).to_owned(),
             expected: String::new(),
-            advice: String::new(),
+            fix: String::new(),
         };
         ClusterProcess::present(Status::of(ProcessStatus {
             identity: ProcessDescription {
@@ -320,18 +311,18 @@ mod tests {
         assert_eq!(subjects(processes), ["replica (a, b)", "replica (b)"]);
     }
 
-    fn lost_majority(seen: &str) -> Diagnosis {
-        Diagnosis {
+    fn lost_majority(seen: &str) -> Finding {
+        Finding {
             level: Level::Error,
-            part: Part::Store,
+            kind: FindingKind::StoreNoMajority,
             subject: "majority".to_owned(),
             seen: seen.to_owned(),
             expected: "more than half of the nodes".to_owned(),
-            advice: String::new(),
+            fix: String::new(),
         }
     }
 
-    fn node(name: &str, phase: LifecyclePhase, findings: Vec<Diagnosis>) -> ClusterProcess {
+    fn node(name: &str, phase: LifecyclePhase, findings: Vec<Finding>) -> ClusterProcess {
         ClusterProcess::present(Status::of(ProcessStatus {
             identity: ProcessDescription {
                 name: name.to_owned(),
@@ -353,23 +344,42 @@ mod tests {
     }
 
     #[test]
-    fn absent_store_node_has_no_finding_beside_the_lost_majority_that_names_it() {
-        let absent = |subject: &str| Diagnosis {
-            subject: subject.to_owned(),
-            ..lost_majority("no answer")
+    fn processes_that_are_not_ready_for_different_reasons_are_listed_apart() {
+        let waiting = |name, seen| {
+            let finding = Finding {
+                kind: FindingKind::NotReady,
+                ..lost_majority(seen)
+            };
+            node(name, LifecyclePhase::NotReady, vec![finding])
         };
-        let findings = vec![
-            lost_majority("no leader; node 1: no answer"),
-            absent("node 1"),
-            absent("node 2"),
+
+        let processes = vec![
+            waiting("a", "no token"),
+            waiting("b", "refused"),
+            waiting("c", "refused"),
         ];
 
-        let found = subjects(vec![
-            node("a", LifecyclePhase::NotReady, findings),
-            node("b", LifecyclePhase::NotReady, Vec::new()),
+        assert_eq!(subjects(processes), ["majority (a)", "majority (b, c)"]);
+    }
+
+    #[test]
+    fn finding_of_0_5_0_is_merged_with_an_equal_one_and_gets_its_kind() {
+        let new = lost_majority("no leader");
+        let old = Finding {
+            kind: FindingKind::Unknown(new.kind.part()),
+            ..new.clone()
+        };
+        let processes = Processes::new(vec![
+            node("a", LifecyclePhase::NotReady, vec![old]),
+            node("b", LifecyclePhase::NotReady, vec![new]),
         ]);
 
-        assert_eq!(found, ["majority (a)", "node 2 (a)"]);
+        let [found] = of_processes(&processes, false).try_into().unwrap();
+
+        assert_eq!(
+            found.id(),
+            (FindingKind::StoreNoMajority, "majority (a, b)")
+        );
     }
 
     #[test]
@@ -377,9 +387,9 @@ mod tests {
         let beside = |phase| {
             let findings = vec![
                 lost_majority("timed out"),
-                Diagnosis {
+                Finding {
+                    kind: FindingKind::StoreSlowDisk,
                     subject: "disk".to_owned(),
-                    expected: "a fast disk".to_owned(),
                     ..lost_majority("slow")
                 },
             ];

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::Candidate;
 
 use crate::names::address_of;
@@ -72,13 +72,19 @@ impl PublisherDiagnosticEvidence<'_> {
     }
 }
 
-pub(super) fn warning(subject: &str, seen: &str, expected: &str, advice: &str) -> Diagnosis {
-    Diagnosis {
+pub(super) fn warning(
+    kind: FindingKind,
+    subject: &str,
+    seen: &str,
+    expected: &str,
+    fix: &str,
+) -> Finding {
+    Finding {
         level: Level::Warning,
-        part: Part::Events,
+        kind,
         subject: subject.to_owned(),
         seen: seen.to_owned(),
         expected: expected.to_owned(),
-        advice: advice.to_owned(),
+        fix: fix.to_owned(),
     }
 }

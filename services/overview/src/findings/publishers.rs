@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
@@ -16,7 +16,7 @@ pub(super) fn endpoints(
     now_s: u64,
     silent_after_s: u64,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     // Endpoints without an incarnation are known only from routes.
     let (heard, unheard): (Vec<_>, Vec<_>) = endpoints
         .iter()
@@ -37,20 +37,20 @@ pub(super) fn endpoints(
     found
 }
 
-fn no_publisher(context: &PublisherDiagnosticEvidence<'_>) -> Option<Diagnosis> {
+fn no_publisher(context: &PublisherDiagnosticEvidence<'_>) -> Option<Finding> {
     // A pool is routed without events too, and a connected engine may be idle.
     let has_connections = !context.silent_hosts.is_empty() || !context.connected.is_empty();
     if !context.engines.is_empty() || has_connections {
         return None;
     }
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Events,
+        kind: FindingKind::NoEngines,
         subject: "endpoints".to_owned(),
         seen: "no engine has sent KV events".to_owned(),
         expected: "at least one engine with KV events on".to_owned(),
-        advice: format!(
+        fix: format!(
             "if `kvatlas pool` lacks your engines, check their addresses or their pods' labels. Otherwise \
              {START_WITH_EVENTS}; also check the network between the engines and KVAtlas"
         ),
@@ -62,7 +62,7 @@ fn without_events(
     heard: &[&EndpointInfo],
     unheard: &[&EndpointInfo],
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let addresses = |list: &[&EndpointInfo]| -> BTreeSet<String> {
         list.iter()
             .map(|endpoint| endpoint.address.clone())
@@ -80,13 +80,13 @@ fn without_events(
                 .or_default()
                 .push(address.clone());
         } else if !context.explains_silence(address) && !context.missing.contains(address) {
-            found.push(Diagnosis {
+            found.push(Finding {
                 level: Level::Warning,
-                part: Part::Events,
+                kind: FindingKind::NoEvents,
                 subject: address.clone(),
                 seen: "it gets requests, and has never sent an event".to_owned(),
                 expected: "KV events, as from other engines".to_owned(),
-                advice: format!(
+                fix: format!(
                     "if its KV events are on, check the network between the engine and the ingestors. \
                      Otherwise {START_WITH_EVENTS}"
                 ),
@@ -96,21 +96,17 @@ fn without_events(
 
     // Omitting the port is fine if the host has only one engine.
     heard_without_port.retain(|_, ports| ports.len() > 1);
-    found.extend(
-        heard_without_port
-            .into_iter()
-            .map(|(host, ports)| Diagnosis {
-                level: Level::Error,
-                part: Part::Events,
-                subject: host,
-                seen: format!(
-                    "its events name no port, and requests go to {}",
-                    ports.join(" and ")
-                ),
-                expected: "events that say which of them holds a block".to_owned(),
-                advice: "set each engine's topic to kv@IP:PORT@MODEL".to_owned(),
-            }),
-    );
+    found.extend(heard_without_port.into_iter().map(|(host, ports)| Finding {
+        level: Level::Error,
+        kind: FindingKind::TopicWithoutPort,
+        subject: host,
+        seen: format!(
+            "its events name no port, and requests go to {}",
+            ports.join(" and ")
+        ),
+        expected: "events that say which of them holds a block".to_owned(),
+        fix: "set each engine's topic to kv@IP:PORT@MODEL".to_owned(),
+    }));
     found
 }
 
@@ -119,7 +115,7 @@ fn slow_ingestion(
     endpoints: &[&EndpointInfo],
     now_s: u64,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     // The time without contact bounds the error of an engine's clock.
     let lag_s = |endpoint: &EndpointInfo| {
         let by_events = now_s.saturating_sub(endpoint.last_event_us / 1_000_000);
@@ -144,6 +140,7 @@ fn slow_ingestion(
         );
     }
     Some(warning(
+        FindingKind::EventsLate,
         "ingestors",
         &seen,
         "events that are indexed within a second",
@@ -158,7 +155,7 @@ fn lack_of_contact(
     now_s: u64,
     silent_after_s: u64,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     let subject = publisher_name(endpoint);
     if endpoint.unheard_ms > 0 {
         return unheard(endpoint, &subject, context);
@@ -174,6 +171,7 @@ fn lack_of_contact(
     }
 
     Some(warning(
+        FindingKind::EngineUnheard,
         &subject,
         &format!("silent for {silent_s} s"),
         "a connection to an ingestor",
@@ -187,7 +185,7 @@ fn unheard(
     endpoint: &EndpointInfo,
     subject: &str,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     let is_connected = context.connected.contains(subject) || context.may_be_idle(subject);
     let is_explained = if is_connected {
         endpoint.next_sequence == 0
@@ -198,7 +196,7 @@ fn unheard(
         return None;
     }
 
-    let advice = if is_connected {
+    let fix = if is_connected {
         "an ingestor is connected, but cannot confirm that the store is up to date. The engine may be \
          frozen or cut off, or the store too slow. An idle engine without a replay is confirmed only \
          by its next event"
@@ -211,10 +209,11 @@ fn unheard(
         endpoint.unheard_ms / 1000
     );
     Some(warning(
+        FindingKind::EngineUnheard,
         subject,
         &seen,
         "an ingestor that receives its KV events",
-        advice,
+        fix,
     ))
 }
 
@@ -235,7 +234,7 @@ mod tests {
         }
     }
 
-    fn at(listed: &[EndpointInfo], now_s: u64) -> Vec<Diagnosis> {
+    fn at(listed: &[EndpointInfo], now_s: u64) -> Vec<Finding> {
         endpoints(listed, now_s, 300, &PublisherDiagnosticEvidence::default())
     }
 
@@ -382,7 +381,7 @@ mod tests {
         assert!(renewed[0].seen.contains("connection was renewed"));
         assert!(text[1].contains("3 blocks wait"));
         assert!(text[2].contains("silent for 1000 s"));
-        assert!(renewed[0].advice.contains("--replay-port"));
+        assert!(renewed[0].fix.contains("--replay-port"));
 
         let name = BTreeSet::from(["c/10.0.0.1:8000#0"]);
         let context = PublisherDiagnosticEvidence {
@@ -392,6 +391,6 @@ mod tests {
         };
         assert_eq!(endpoints(&suspect, 2_000, 300, &context), []);
 
-        assert!(at(&[], 0)[0].advice.contains("enable_kv_cache_events"));
+        assert!(at(&[], 0)[0].fix.contains("enable_kv_cache_events"));
     }
 }

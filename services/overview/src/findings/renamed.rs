@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common_server::diagnosis::{Diagnosis, some_names};
+use common_server::finding::{Finding, FindingKind, some_names};
 use proto_api::v1::{EndpointInfo, TrustReason};
 
 use super::publisher_context::warning;
 
 /// Returns a finding for each earlier name. Removes the endpoints whose problems these findings explain.
-pub(super) fn extract(endpoints: &mut Vec<&EndpointInfo>) -> Vec<Diagnosis> {
+pub(super) fn extract(endpoints: &mut Vec<&EndpointInfo>) -> Vec<Finding> {
     let mut heard_addresses = BTreeSet::new();
     let mut heard_clusters = BTreeSet::new();
     for endpoint in endpoints
@@ -63,21 +63,22 @@ fn address_in_store(endpoint: &EndpointInfo) -> (Option<&str>, &str) {
 }
 
 /// `addresses` is not empty.
-fn finding(old_name: &str, addresses: &[&str]) -> Diagnosis {
+fn finding(old_name: &str, addresses: &[&str]) -> Finding {
     let seen = format!(
         "no engine is heard under this name, and these are listed under another one too: {}",
         some_names(addresses)
     );
-    let advice = format!(
+    let fix = format!(
         "if the setting `cluster` was changed, remove each old entry at an ingestor, as in `kvatlas forget \
          {old_name}/{}`. Or wait for ingest.forget_after. If this is another cluster, check its ingestors",
         addresses[0]
     );
     warning(
+        FindingKind::ClusterRenamed,
         &format!("cluster {old_name}"),
         &seen,
         "one entry for each engine",
-        &advice,
+        &fix,
     )
 }
 
@@ -111,7 +112,7 @@ mod tests {
             assert_eq!(found.len(), 1);
             assert!(
                 found[0]
-                    .advice
+                    .fix
                     .contains("kvatlas forget default/10.0.0.1:8000")
             );
             assert_eq!(unexplained, [&listed[2], &listed[3]]);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 
 /// A replica that is older than this is reported, even if it counts as live.
@@ -17,7 +17,7 @@ const SEE_KNOWN_GAPS: &str = "see the known gaps in docs/reference/kv-events.md"
 const FIX_ENGINES: &str = "fix the engines' error, so that they tokenize for KVAtlas";
 
 /// Checks that the scorer follows its stores, and that the index is not full.
-pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
+pub(super) fn index(stats: &StatsResponse) -> Vec<Finding> {
     let mut found = Vec::new();
 
     // Without a list of stores, the totals describe the only replica.
@@ -43,9 +43,9 @@ pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     }
 
     if stats.left_out > 0 {
-        found.push(Diagnosis {
+        found.push(Finding {
             level: Level::Error,
-            part: Part::Index,
+            kind: FindingKind::IndexFull,
             subject: "index".to_owned(),
             seen: format!(
                 "its memory is full ({} MiB); {} entries were left out",
@@ -53,7 +53,7 @@ pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
                 stats.left_out
             ),
             expected: "room for everything that engines hold".to_owned(),
-            advice: "raise scorer.index_memory, and restart the scorer; until then matches may be \
+            fix: "raise scorer.index_memory, and restart the scorer; until then matches may be \
                      short"
                 .to_owned(),
         });
@@ -61,7 +61,7 @@ pub(super) fn index(stats: &StatsResponse) -> Vec<Diagnosis> {
     found
 }
 
-fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Option<Diagnosis> {
+fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Option<Finding> {
     let state = ReplicaState::try_from(state).unwrap_or(ReplicaState::Unspecified);
     if state == ReplicaState::Live && age_ms <= AGE_LIMIT_MS {
         return None;
@@ -76,23 +76,23 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
     } else {
         "Until then the scorer uses the index that it has"
     };
-    let advice = format!(
+    let fix = format!(
         "if the store is down, bring the store back (on Raft, kvatlas store status --at NODE shows its \
          nodes). Otherwise check the scorer's network path and credentials. {more}"
     );
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Error,
-        part: Part::Index,
+        kind: FindingKind::IndexStale,
         subject,
         seen: format!("not up to date for {} s: {problem}", age_ms / 1000),
         expected: "changes, or a heartbeat each second".to_owned(),
-        advice,
+        fix,
     })
 }
 
 /// The finding for a replica whose connection to the store has no error.
-fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
+fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Finding {
     let seconds = age_ms / 1000;
     let seen = match state {
         ReplicaState::Starting => {
@@ -101,20 +101,20 @@ fn behind(subject: String, state: ReplicaState, age_ms: u64) -> Diagnosis {
         _ => format!("the scorer is {seconds} s behind its store, and its connection has no error"),
     };
 
-    Diagnosis {
+    Finding {
         level: Level::Error,
-        part: Part::Index,
+        kind: FindingKind::IndexStale,
         subject,
         seen,
         expected: "an index that is less than a few seconds old".to_owned(),
-        advice:
+        fix:
             "wait, if the scorer has just started or reconnected. Otherwise it probably cannot keep \
                  up: give it more CPU, or more bandwidth to the store"
                 .to_owned(),
     }
 }
 
-pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
+pub(super) fn models(stats: &StatsResponse) -> Vec<Finding> {
     let models = &stats.models;
     let mut found: Vec<_> = models.iter().flat_map(mixed_block_sizes).collect();
     found.extend(models.iter().filter_map(|model| two_names(model, models)));
@@ -128,7 +128,7 @@ pub(super) fn models(stats: &StatsResponse) -> Vec<Diagnosis> {
 }
 
 /// Kinds and versions have block sizes of their own, so only the engines of one rendering are compared.
-fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
+fn mixed_block_sizes(model: &ModelInfo) -> Vec<Finding> {
     let mut groups: Vec<(BTreeSet<u32>, String)> = Vec::new();
     for rendering in &model.renderings {
         let sizes = rendering.block_sizes.iter().copied().collect();
@@ -146,13 +146,13 @@ fn mixed_block_sizes(model: &ModelInfo) -> Vec<Diagnosis> {
     groups
         .iter()
         .filter(|(sizes, _)| sizes.len() > 1)
-        .map(|(sizes, engines)| Diagnosis {
+        .map(|(sizes, engines)| Finding {
             level: Level::Warning,
-            part: Part::Models,
+            kind: FindingKind::BlockSizesDiffer,
             subject: format!("model {}", model.name),
             seen: format!("block sizes {sizes:?}{engines}"),
             expected: "one --block-size for all engines of one kind and version".to_owned(),
-            advice: "every size is scored correctly, but each costs its own pass over the prompt"
+            fix: "every size is scored correctly, but each costs its own pass over the prompt"
                 .to_owned(),
         })
         .collect()
@@ -165,23 +165,23 @@ fn is_chunk_size(model: &ModelInfo, size: u32) -> bool {
         && of_size.all(|space| space.extras_hidden)
 }
 
-fn two_names(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
+fn two_names(model: &ModelInfo, models: &[ModelInfo]) -> Option<Finding> {
     let name = &model.name;
     let other = other_name(model, models)?;
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Models,
+        kind: FindingKind::ModelNameMismatch,
         subject: format!("model {name}"),
         seen: format!("engines announce {name}, and none announces {other}"),
         expected: "one name for one model".to_owned(),
-        advice: format!(
+        fix: format!(
             "if both are the same model, add {name} to the aliases of {other} in models, and \
              leave out an entry of its own"
         ),
     })
 }
 
-fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnosis> {
+fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Finding> {
     let is_usable = model.tokenizer && model.tokenizer_error.is_empty();
     if is_usable || model.tokenizer_unneeded || other_name(model, models).is_some() {
         return None;
@@ -189,36 +189,36 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
 
     let name = &model.name;
     let subject = format!("model {name}");
-    let engines = engines_advice(model);
+    let engines = engines_fix(model);
     Some(match model.tokenizer_error.as_str() {
-        "" => Diagnosis {
+        "" => Finding {
             level: Level::Warning,
-            part: Part::Models,
+            kind: FindingKind::TokenizerMissing,
             subject,
             seen: with_engine_error(
                 "no tokenizer: only token ids and block keys can be scored",
                 model,
             ),
             expected: "a source for its tokenizer and chat template".to_owned(),
-            advice: format!(
+            fix: format!(
                 "--model {name}=DIRECTORY, or models[].source in the configuration; or {engines}"
             ),
         },
-        error if model.tokenizer => Diagnosis {
+        error if model.tokenizer => Finding {
             level: Level::Warning,
-            part: Part::Models,
+            kind: FindingKind::TokenizerError,
             subject,
             seen: with_engine_error(error, model),
             expected: "the tokens of its chats, from its files or from its engines".to_owned(),
-            advice: format!("{engines}; until then chats are routed by their text"),
+            fix: format!("{engines}; until then chats are routed by their text"),
         },
-        error => Diagnosis {
+        error => Finding {
             level: Level::Error,
-            part: Part::Models,
+            kind: FindingKind::TokenizerError,
             subject,
             seen: with_engine_error(error, model),
             expected: "a tokenizer and chat template that can be loaded".to_owned(),
-            advice: format!(
+            fix: format!(
                 "fix the reported problem, and the scorer retries with the next request for the \
                  model; or {engines}"
             ),
@@ -227,7 +227,7 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Diagnos
 }
 
 /// What it takes for the model's engines to tokenise in the scorer's place.
-fn engines_advice(model: &ModelInfo) -> String {
+fn engines_fix(model: &ModelInfo) -> String {
     match model.engine_error.as_str() {
         "" if model.tokens_from_engines => {
             "leave its requests to the engines, which tokenize them meanwhile".to_owned()
@@ -240,7 +240,7 @@ fn engines_advice(model: &ModelInfo) -> String {
     }
 }
 
-fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
+fn different_tokens(model: &ModelInfo) -> Option<Finding> {
     if model.token_difference.is_empty() {
         return None;
     }
@@ -256,7 +256,7 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         CHECK_TOKENIZER.to_owned()
     };
 
-    let (level, advice) = match model.engine_error.as_str() {
+    let (level, fix) = match model.engine_error.as_str() {
         "" if model.tokens_from_engines && has_other_hits => (
             Level::Error,
             format!(
@@ -280,17 +280,17 @@ fn different_tokens(model: &ModelInfo) -> Option<Diagnosis> {
         _ => (Level::Error, format!("{check}. Or {FIX_ENGINES}")),
     };
 
-    Some(Diagnosis {
+    Some(Finding {
         level,
-        part: Part::Models,
+        kind: FindingKind::TokensDiffer,
         subject: format!("model {}", model.name),
         seen: with_engine_error(&model.token_difference, model),
         expected: "the same token ids and cache hits here and at the engine".to_owned(),
-        advice,
+        fix,
     })
 }
 
-/// The error names an engine, so it is no part of the advice.
+/// The error names an engine, so it is no part of the fix.
 fn with_engine_error(seen: &str, model: &ModelInfo) -> String {
     match model.engine_error.as_str() {
         error if error.is_empty() || error == seen => seen.to_owned(),
@@ -372,23 +372,23 @@ mod tests {
         let found = index(&stats);
 
         assert!(found[0].seen.contains("13 s behind"), "{found:?}");
-        assert!(found[0].advice.contains("more CPU"), "{found:?}");
+        assert!(found[0].fix.contains("more CPU"), "{found:?}");
     }
 
     #[test]
     fn other_hits_name_the_tokenizer_only_as_a_possible_cause() {
-        let advice = |difference: &str| {
+        let fix = |difference: &str| {
             let model = ModelInfo {
                 token_difference: difference.to_owned(),
                 ..Default::default()
             };
-            different_tokens(&model).unwrap().advice
+            different_tokens(&model).unwrap().fix
         };
 
-        let of_hits = advice(scorer_server::OTHER_HITS);
+        let of_hits = fix(scorer_server::OTHER_HITS);
         assert!(of_hits.starts_with("the likeliest cause"), "{of_hits}");
         assert!(of_hits.contains("known gaps"), "{of_hits}");
-        assert!(advice("token 3 of a request is 7").starts_with("check that"));
+        assert!(fix("token 3 of a request is 7").starts_with("check that"));
     }
 
     #[test]
@@ -407,8 +407,8 @@ mod tests {
         assert_eq!(found.len(), 2, "{found:?}");
         for finding in found {
             assert!(finding.seen.contains("10.0.0.1:8000"), "{finding:?}");
-            assert!(finding.advice.ends_with(FIX_ENGINES), "{finding:?}");
-            assert!(!finding.advice.contains("10.0.0.1"), "{finding:?}");
+            assert!(finding.fix.ends_with(FIX_ENGINES), "{finding:?}");
+            assert!(!finding.fix.contains("10.0.0.1"), "{finding:?}");
         }
     }
 
@@ -419,7 +419,7 @@ mod tests {
             left_out: 7,
             ..Default::default()
         };
-        assert!(index(&stats)[0].advice.contains("scorer.index_memory"));
+        assert!(index(&stats)[0].fix.contains("scorer.index_memory"));
     }
 
     #[test]
@@ -474,12 +474,12 @@ mod tests {
                 models: vec![model(announced, 1), model(configured, 0)],
                 ..Default::default()
             };
-            let found = models(&stats).into_iter().map(|found| found.advice);
+            let found = models(&stats).into_iter().map(|found| found.fix);
             found.collect::<String>()
         };
 
-        let advice = found("/mnt/models/org/q", "org/q");
-        assert!(advice.contains("add /mnt/models/org/q to the aliases of org/q"));
+        let fix = found("/mnt/models/org/q", "org/q");
+        assert!(fix.contains("add /mnt/models/org/q to the aliases of org/q"));
         assert!(found("q", "org/q").contains("aliases"));
         assert_eq!(found("a/q", "b/q"), "", "another organisation's model");
         assert_eq!(found("org/r", "org/q"), "");

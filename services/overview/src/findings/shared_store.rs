@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
+use common_server::finding::{Finding, FindingKind, Level, some_names};
 use indexer_ingest::IngestReport;
 use parking_lot::Mutex;
 use proto_api::v1::EndpointInfo;
@@ -48,16 +48,16 @@ impl SharedStoreCheck {
         processes: &Processes,
         index: &[EndpointInfo],
         now: Instant,
-    ) -> Option<Diagnosis> {
+    ) -> Option<Finding> {
         let since = (*self.shared_since.lock())?;
         let engines = Vec::from_iter(self.foreign_engines(processes, index));
         if engines.is_empty() || now - since < SHARED_FOR_MIN {
             return None;
         }
 
-        Some(Diagnosis {
+        Some(Finding {
             level: Level::Warning,
-            part: Part::Store,
+            kind: FindingKind::RedisSharedPrefix,
             subject: format!("Redis prefix {}", self.prefix),
             seen: format!(
                 "another deployment seems to use this store: it has ingestors that do not report \
@@ -65,7 +65,7 @@ impl SharedStoreCheck {
                 some_names(&engines)
             ),
             expected: "one deployment for each prefix".to_owned(),
-            advice: "give one deployment another store.redis.prefix, which starts an empty store; \
+            fix: "give one deployment another store.redis.prefix, which starts an empty store; \
                      if those ingestors belong here, add this scorer to their epp.scorers"
                 .to_owned(),
         })
@@ -200,7 +200,7 @@ mod tests {
 
         let finding = found_at(220, ingestors(2, 4)).unwrap();
         assert!(finding.seen.ends_with("(10.0.0.2:8000)"));
-        assert!(finding.advice.contains("store.redis.prefix"));
+        assert!(finding.fix.contains("store.redis.prefix"));
         assert_eq!(found_at(221, ingestors(2, 2)), None);
     }
 }

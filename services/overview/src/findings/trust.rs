@@ -3,7 +3,7 @@
 //! A late start needs no operator, and neither does a loss that the index has recovered from. The scorer
 //! itself reports the engines whose blocks it cannot link.
 
-use common_server::diagnosis::Diagnosis;
+use common_server::finding::{Finding, FindingKind};
 use proto_api::v1::{EndpointInfo, LearningPhase, Trust, TrustReason};
 
 use super::publisher_context::{PublisherDiagnosticEvidence, warning};
@@ -26,7 +26,7 @@ const SWITCH_FORMAT: &str = "KVAtlas is not learning this cache. Probably the st
 pub(super) fn diagnose(
     heard: &[&EndpointInfo],
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let mut found = Vec::new();
     for endpoint in heard.iter().filter(|endpoint| endpoint.unheard_ms == 0) {
         let subject = publisher_name(endpoint);
@@ -42,9 +42,9 @@ fn lack_of_trust(
     endpoint: &EndpointInfo,
     subject: &str,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     let reason = endpoint.trust_reason();
-    let (expected, advice) = match reason {
+    let (kind, expected, fix) = match reason {
         // Older scorers give no reason, and list only the trust of the events.
         TrustReason::LostEvents | TrustReason::Unspecified => {
             return incomplete_events(endpoint, subject, context);
@@ -57,26 +57,31 @@ fn lack_of_trust(
         // The engine publishes again.
         TrustReason::UnreportedBlocks if endpoint.trust() == Trust::Partial => return None,
         TrustReason::UnreportedBlocks => (
+            FindingKind::UnreportedBlocks,
             "a KV event for every block that the engine caches",
             "its event socket was open while its cache published nothing. Check that its prefix cache \
              is on, look for errors of the publisher in its log, and restart or upgrade the engine. \
              Until then Score may miss its prompts, and routing estimates them",
         ),
         TrustReason::SharedName => (
+            FindingKind::SharedName,
             "one engine for each name",
             "give each entry of scorer.stores a cluster of its own",
         ),
         TrustReason::UnknownGroup => (
+            FindingKind::CacheGroupMismatch,
             "full attention, sliding windows, chunked attention or Mamba states",
             "hits may be shorter than predicted. Upgrade KVAtlas, and see the known gaps in the KV \
              events reference",
         ),
         TrustReason::MissingGroup => (
+            FindingKind::CacheGroupMismatch,
             "all of the engine's KV events, or the KV-cache groups of its model's other engines",
             "if this lasts while the engine serves long prompts, it probably has fewer groups. Restart \
              it, so that KVAtlas gets all its events",
         ),
         TrustReason::WaitingChunks => (
+            FindingKind::WaitingChunks,
             "a KV event for every chunk of a prompt",
             "Score is too low for these prompts, and routing estimates them. LMCache announces a prefix \
              only when it stores it, so an engine's restart does not help. With LMCacheMPConnector, run \
@@ -102,14 +107,14 @@ fn lack_of_trust(
         endpoint.trust().as_str(),
         meaning_of(reason)
     );
-    Some(warning(subject, &seen, expected, advice))
+    Some(warning(kind, subject, &seen, expected, fix))
 }
 
 fn incomplete_events(
     endpoint: &EndpointInfo,
     subject: &str,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     // The full index is the finding, unless there is also a loss that nothing repairs.
     if (endpoint.lost == 0 || endpoint.learning.is_some()) && context.is_index_full {
         return None;
@@ -125,10 +130,11 @@ fn incomplete_events(
     }
 }
 
-fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
+fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Finding {
     let trust = endpoint.trust().as_str();
     if endpoint.lost == 0 {
         return warning(
+            FindingKind::MissingBlocks,
             subject,
             &format!("trust {trust}: some of its blocks were left out"),
             "trust exact",
@@ -138,6 +144,7 @@ fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
     }
 
     warning(
+        FindingKind::MissingBlocks,
         subject,
         &format!("trust {trust}: its first messages were not seen"),
         "an index that learns what the engine has cached",
@@ -146,22 +153,22 @@ fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Diagnosis {
 }
 
 /// `None` if no setting would have helped, as after a restore of the store.
-fn avoidable_loss(subject: &str, context: &PublisherDiagnosticEvidence<'_>) -> Option<Diagnosis> {
+fn avoidable_loss(subject: &str, context: &PublisherDiagnosticEvidence<'_>) -> Option<Finding> {
     let has_replay = context.with_replay.contains(subject);
 
     if !has_replay && context.connected.contains(subject) {
         let seen =
             "trust suspect: KV events may have been lost, and KVAtlas knows no replay socket";
-        let advice = format!("{TRUST_RETURNS}. {ADD_REPLAY}");
-        return Some(warning(subject, seen, NO_GAP, &advice));
+        let fix = format!("{TRUST_RETURNS}. {ADD_REPLAY}");
+        return Some(warning(FindingKind::Lost, subject, seen, NO_GAP, &fix));
     }
 
     if has_replay && context.with_losses.contains(subject) {
         let seen = "trust suspect: KV events were lost, and its replay did not return them";
-        let advice = format!(
+        let fix = format!(
             "{TRUST_RETURNS}. If this recurs, look for outages of the ingestors, the store or the network"
         );
-        return Some(warning(subject, seen, NO_GAP, &advice));
+        return Some(warning(FindingKind::Lost, subject, seen, NO_GAP, &fix));
     }
     None
 }
@@ -170,10 +177,16 @@ fn stays_suspect(
     endpoint: &EndpointInfo,
     subject: &str,
     context: &PublisherDiagnosticEvidence<'_>,
-) -> Option<Diagnosis> {
+) -> Option<Finding> {
     if endpoint.lost > 0 && endpoint.learning.is_none() {
         let seen = format!("trust suspect: {} messages lost", endpoint.lost);
-        return Some(warning(subject, &seen, NO_GAP, SWITCH_FORMAT));
+        return Some(warning(
+            FindingKind::Lost,
+            subject,
+            &seen,
+            NO_GAP,
+            SWITCH_FORMAT,
+        ));
     }
 
     // An engine that has published nothing has no entries that could be wrong.
@@ -182,25 +195,25 @@ fn stays_suspect(
         return None;
     }
 
-    let mut advice =
+    let mut fix =
         "the index may list blocks that the engine has evicted. See the known gaps in the \
         KV events reference, and whether the store's format has switched"
             .to_owned();
     if !has_replay {
-        advice = format!("{advice}. {ADD_REPLAY}");
+        fix = format!("{fix}. {ADD_REPLAY}");
     }
     let seen = "trust suspect: its KV events may be incomplete. Possible causes are that its connection \
         was renewed, that its events contradict each other, or that the store was full or restored";
-    Some(warning(subject, seen, NO_GAP, &advice))
+    Some(warning(FindingKind::Lost, subject, seen, NO_GAP, &fix))
 }
 
-fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
+fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Finding> {
     let is_reason = endpoint.trust_reason() == TrustReason::WaitingChunks;
     if endpoint.parked == 0 || endpoint.learning.is_some() || is_reason {
         return None;
     }
 
-    let advice = match endpoint.lost {
+    let fix = match endpoint.lost {
         0 => "they count again once the engine stores the parent",
         _ => SWITCH_FORMAT,
     };
@@ -209,10 +222,11 @@ fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
         endpoint.parked
     );
     Some(warning(
+        FindingKind::UnlinkedBlocks,
         subject,
         &seen,
         "every block's parent known",
-        advice,
+        fix,
     ))
 }
 
@@ -220,7 +234,7 @@ fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Diagnosis> {
 mod tests {
     use std::sync::Arc;
 
-    use common_server::diagnosis::summarize;
+    use common_server::finding::summarize;
     use proto_api::v1::{LearningInfo, StatsResponse};
     use serde_json::json;
 
@@ -244,7 +258,7 @@ mod tests {
     }
 
     /// The findings about 1,000 such engines, whose losses their ingestor reports.
-    fn of_fleet(engine: &EndpointInfo, has_replay: bool) -> Vec<Diagnosis> {
+    fn of_fleet(engine: &EndpointInfo, has_replay: bool) -> Vec<Finding> {
         let endpoints = Vec::from_iter((0..1000).map(|port| EndpointInfo {
             address: format!("10.0.0.1:{port}"),
             ..engine.clone()
@@ -296,8 +310,8 @@ mod tests {
             let found = of_fleet(&engine, has_replay);
             assert_eq!(found.len(), 1);
             assert!(found[0].subject.ends_with("and 997 more"));
-            assert_eq!(found[0].advice.contains("replay"), !has_replay);
-            assert!(!found[0].advice.contains("buffer_steps"));
+            assert_eq!(found[0].fix.contains("replay"), !has_replay);
+            assert!(!found[0].fix.contains("buffer_steps"));
         }
     }
 
@@ -343,9 +357,9 @@ mod tests {
     fn old_store_format_is_named_as_the_obstacle_to_learning() {
         for trust in [Trust::Partial, Trust::Suspect] {
             let found = of_fleet(&lossy(trust, None), true);
-            // Each engine has two findings with this advice.
+            // Each engine has two findings with this fix.
             let [merged] = found.try_into().unwrap();
-            assert_eq!(merged.advice, SWITCH_FORMAT);
+            assert_eq!(merged.fix, SWITCH_FORMAT);
             assert!(merged.subject.ends_with(" and 997 more"), "{merged:?}");
         }
     }
@@ -364,10 +378,6 @@ mod tests {
             of_fleet(&restored(9, Some(LearningPhase::Checking)), true),
             []
         );
-        assert!(
-            !of_fleet(&restored(9, None), true)[0]
-                .advice
-                .contains("replay")
-        );
+        assert!(!of_fleet(&restored(9, None), true)[0].fix.contains("replay"));
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, Level};
 use indexer_ingest::IngestReport;
 use scorer_server::Replicas;
 
@@ -51,24 +51,24 @@ impl NamedStore {
         stores
     }
 
-    fn finding(&self) -> Diagnosis {
+    fn finding(&self) -> Finding {
         let Self { label, written_as } = self;
-        let mut advice =
+        let mut fix =
             "add this scorer to epp.scorers of that store's ingestors, or start one".to_owned();
         if written_as != label {
-            advice = format!("change their cluster from {written_as} to {label}, and {advice}");
+            fix = format!("change their cluster from {written_as} to {label}, and {fix}");
         }
 
-        Diagnosis {
+        Finding {
             level: Level::Warning,
-            part: Part::Processes,
+            kind: FindingKind::StoreUnreported,
             subject: format!("ingestors of {label}"),
             seen: format!(
                 "none reports to this scorer as cluster {label}, so Score may use the wrong tokens or \
                  model names for that store's engines, and a dead one may go unnoticed"
             ),
             expected: "reports from the ingestors of each entry of scorer.stores".to_owned(),
-            advice,
+            fix,
         }
     }
 }
@@ -78,7 +78,7 @@ pub(crate) fn unreported_stores(
     mut stores: Vec<NamedStore>,
     reports: &[Arc<IngestReport>],
     onsets: &Onsets<NamedStore>,
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     let reporting: BTreeSet<_> = reports
         .iter()
         .filter_map(|report| cluster_of(report))
@@ -123,11 +123,7 @@ mod tests {
 
         let subjects: Vec<_> = found.iter().map(|found| &found.subject).collect();
         assert_eq!(subjects, ["ingestors of b", "ingestors of c"]);
-        assert!(
-            found[0]
-                .advice
-                .starts_with("add this scorer to epp.scorers")
-        );
-        assert!(found[1].advice.contains("from default to c"));
+        assert!(found[0].fix.starts_with("add this scorer to epp.scorers"));
+        assert!(found[1].fix.contains("from default to c"));
     }
 }

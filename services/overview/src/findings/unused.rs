@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use common_server::diagnosis::{Diagnosis, Level, Part, some_names};
+use common_server::finding::{Finding, FindingKind, Level, some_names};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 use scorer_server::SharedTierSettings;
@@ -13,7 +13,7 @@ use super::ClusterDiagnosticSnapshot;
 pub(super) fn unknown_tier_endpoints(
     evidence: &ClusterDiagnosticSnapshot,
     index: &[EndpointInfo],
-) -> Vec<Diagnosis> {
+) -> Vec<Finding> {
     // Without a pool, an idle engine is unknown too.
     let ingested = evidence.ingestors.iter().flat_map(|report| &report.engines);
     let routed = evidence.pool.iter().flat_map(|pool| &pool.endpoints);
@@ -31,13 +31,13 @@ pub(super) fn unknown_tier_endpoints(
         let mut unknown: Vec<_> = tier.endpoints.iter().map(String::as_str).collect();
         unknown.retain(|name| !name.parse().is_ok_and(is_known));
 
-        (!unknown.is_empty()).then(|| Diagnosis {
+        (!unknown.is_empty()).then(|| Finding {
             level: Level::Warning,
-            part: Part::Setup,
+            kind: FindingKind::UnknownTierEngine,
             subject: format!("shared tier {}", tier.medium),
             seen: format!("neither a pool nor the index has {}", some_names(&unknown)),
             expected: "the addresses of engines, as `kvatlas endpoints` lists them".to_owned(),
-            advice: "correct scorer.shared_tiers, or add the engine to the pool".to_owned(),
+            fix: "correct scorer.shared_tiers, or add the engine to the pool".to_owned(),
         })
     };
     evidence.shared_tiers.iter().filter_map(finding).collect()

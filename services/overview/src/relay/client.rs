@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use common_live::{LiveViewMember, ScorerChannel, ScorerLinkState};
 use common_server::access::Caller;
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto_api::v1::operators_client::OperatorsClient;

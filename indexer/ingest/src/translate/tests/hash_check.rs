@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use common_server::finding::FindingKind;
 use proto_model::engine::{
     BlockHashExtras, EngineChainHasher, EngineHasher, EngineVersion, HashAlgorithm, HashRules,
 };
@@ -10,7 +11,6 @@ use proto_model::{EngineHash, ExtraKey, Medium};
 use super::{context_with, one, stored, translator};
 use crate::ModelSettings;
 use crate::decode::{BlockStored, ExtraKeys};
-use crate::findings::FindingKind;
 use crate::translate::HashSettingsProbe;
 use crate::translate::hash_check::{EngineHashVerifier, HashVerdict};
 
@@ -160,7 +160,7 @@ fn findings_with_seed(seed: &str) -> Vec<(FindingKind, String)> {
     };
     one(&mut translator("e", model), &context, event);
     let found = context.findings.list().into_iter();
-    found.map(|found| (found.kind, found.advice)).collect()
+    found.map(|found| (found.kind, found.fix)).collect()
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! What the engines' hashes tell of their settings.
 
+use common_server::finding::FindingKind;
 use proto_model::engine::{
     BlockHashExtras, EngineHasher, HashAlgorithm, HashRules, hash_of_tokens, sglang,
 };
 use proto_model::opaque_local_hash;
 
 use super::*;
-use crate::findings::FindingKind;
 
 #[test]
 fn unchained_block_hashes_are_reported_as_engine_too_old() {
@@ -153,8 +153,8 @@ fn differing_hash_seeds_are_reported_without_configuration() {
         (found[0].kind, found[0].subject.as_str()),
         (FindingKind::HashesDiffer, "c/b#0")
     );
-    assert!(found[0].advice.contains("PYTHONHASHSEED=42"), "{found:?}");
-    assert!(found[0].advice.contains("PYTHONHASHSEED=0"), "{found:?}");
+    assert!(found[0].fix.contains("PYTHONHASHSEED=42"), "{found:?}");
+    assert!(found[0].fix.contains("PYTHONHASHSEED=0"), "{found:?}");
 
     one(&mut b, &context, stored(&[hash("0")], 4));
     one(&mut a, &context, stored(&[hash("0")], 4));

@@ -6,13 +6,14 @@ mod isolation;
 
 use std::collections::BTreeSet;
 
+use common_server::finding::FindingKind;
 use indexer_state::{State, StateLimits};
 use proto_model::{BlockKey, Command, ContentChainHasher, Delta, KeySpace, Rules, Trust};
 use rmpv::Value;
 
 use super::*;
 use crate::decode::DecodeLimits;
-use crate::findings::{Finding, FindingKind};
+use crate::findings::CountedFinding;
 use crate::translate::pending::events_command;
 
 /// Decoder, translator and state for one publisher.
@@ -122,7 +123,7 @@ impl Pipeline {
         trust.unwrap()
     }
 
-    fn only_finding(&self) -> Finding {
+    fn only_finding(&self) -> CountedFinding {
         let mut findings = self.context.findings.list();
         assert_eq!(findings.len(), 1, "{findings:?}");
         assert_eq!(findings[0].kind, FindingKind::OddTier);

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
 
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use common_server::tls::TlsSettingNames;
 use parking_lot::Mutex;
 use proto_api::StoreFailure;
@@ -49,14 +49,14 @@ impl ConnectionWarningReporter {
 
     /// The nodes judge their leader only among themselves, so none of them can report this.
     pub(super) fn report_unreachable_leader(&self, leader: &str) {
-        let finding = Diagnoses::default();
-        finding.set(vec![Diagnosis {
+        let finding = FindingReporter::default();
+        finding.set(vec![Finding {
             level: Level::Error,
-            part: Part::Store,
+            kind: FindingKind::StoreLeaderUnreachable,
             subject: format!("store leader {leader}"),
             seen: "the other nodes name it as their leader, but it does not answer this process's writes".to_owned(),
             expected: "a leader that ingestors and scorers can reach".to_owned(),
-            advice: "if kvatlas store status shows no fault, move the leadership with kvatlas store \
+            fix: "if kvatlas store status shows no fault, move the leadership with kvatlas store \
                      transfer. Then check the MTU, the firewalls and the bandwidth on the way to that node"
                 .to_owned(),
         }]);

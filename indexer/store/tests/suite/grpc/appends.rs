@@ -83,7 +83,7 @@ async fn leader_that_only_the_client_cannot_reach_is_a_finding() {
         .await
         .expect_err("no leader");
 
-    let findings = common_server::diagnosis::current();
+    let findings = common_server::finding::current();
     let subject = format!("store leader {}", silent.address);
     assert!(
         findings.iter().any(|found| found.subject == subject),

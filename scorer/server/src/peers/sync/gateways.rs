@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use common_engine::{EngineCallError, EngineClient};
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use proto_api::v1::KeySample;
 
 use super::source::{SampleFailure, SampleSource};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common_live::{OwnOrPeerCluster, ScorerAddresses, ScorerChannel};
 use common_server::access::TokenFile;
-use common_server::diagnosis::with_causes;
+use common_server::finding::with_causes;
 use common_server::tls::{ClientTlsPaths, TlsSettingNames};
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::{KeySample, SampleKeysRequest};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
-use common_server::diagnosis;
+use common_server::finding;
 use proto_api::v1::{KeySample, ScoreResponse};
 use proto_api::{FailureKind, Input, ScoreQuery};
 use proto_model::{Command, Lease, Lora, Medium};
@@ -355,7 +355,7 @@ async fn event_settings_under_a_second_model_name_raise_a_finding() {
     tokio::spawn(async move { scorer.follow_engines(None).await });
     tokio::time::sleep(Duration::from_secs(6)).await;
 
-    let findings = diagnosis::current();
+    let findings = finding::current();
     assert!(
         findings.iter().any(|found| found.subject == "model dated"),
         "{findings:?}"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineDescription;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_ingest::{
     EngineCondition, EngineOutage, EventSocketAvailability, IngestorMonitor, PoolEngine,
     RankSockets,
@@ -62,7 +62,7 @@ pub(super) async fn follow_pool(
 /// Tries until it succeeds. One file of settings may serve all roles, so a pool that cannot be read here
 /// does not end the process.
 async fn open_pool(config: &Config) -> Pool {
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
 
     loop {
         match Pool::open(config).await {
@@ -70,13 +70,13 @@ async fn open_pool(config: &Config) -> Pool {
                 findings.clear();
                 return pool;
             }
-            Err(error) => findings.set(vec![Diagnosis {
+            Err(error) => findings.set(vec![Finding {
                 level: Level::Warning,
-                part: Part::Engines,
+                kind: FindingKind::PoolUnreadable,
                 subject: "pool".to_owned(),
                 seen: format!("the ingestor cannot read it: {error:#}"),
                 expected: "a list of the engines whose KV events to subscribe to".to_owned(),
-                advice: "fix the reported problem, and the pool is read again; changed settings \
+                fix: "fix the reported problem, and the pool is read again; changed settings \
                          need a restart. If all engines connect to the ingestor, you can start it \
                          without the pool's settings"
                     .to_owned(),
@@ -88,7 +88,7 @@ async fn open_pool(config: &Config) -> Pool {
 
 /// A host name without an address yields no engine, so no other finding names it. Never returns.
 async fn report_problems(control: &PoolControl) {
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
 
     loop {
         sleep(CHECK_INTERVAL).await;

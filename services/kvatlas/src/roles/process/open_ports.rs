@@ -1,13 +1,13 @@
 //! Says which ports strangers can use, so that nobody takes an open port for a closed one.
 
 use common_server::access::is_loopback;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_ingest::BindSettings;
 use indexer_store::StoreTls;
 use services_config::{Config, Role};
 
 /// Logs the ports that are open. A finding about open ports lasts until the result is dropped.
-pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
+pub(super) fn report(config: &Config, role: Role) -> FindingReporter {
     if config.access.is_private() {
         tracing::info!(
             "private: other machines get only the client port, sgl-router's port, probes, metrics, \
@@ -31,7 +31,7 @@ pub(super) fn report(config: &Config, role: Role) -> Diagnoses {
         tracing::warn!("{warning}");
     }
 
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
     findings.set(Vec::from_iter(finding));
     findings
 }
@@ -71,7 +71,7 @@ fn warning(config: &Config, role: Role) -> Option<String> {
 }
 
 /// A process with keys, or whose `--listen` is on loopback, looks closed.
-fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
+fn finding(config: &Config, role: Role) -> Option<Finding> {
     let listen = match role {
         Role::Gateway => &config.gateway.http,
         Role::Store => &config.store.listen,
@@ -94,16 +94,16 @@ fn finding(config: &Config, role: Role) -> Option<Diagnosis> {
         return None;
     }
 
-    Some(Diagnosis {
+    Some(Finding {
         level: Level::Warning,
-        part: Part::Setup,
+        kind: FindingKind::OpenPorts,
         subject: "open ports".to_owned(),
         seen: format!(
             "{why_it_looks_closed}, but other machines can use {} without authentication",
             open.join(", ")
         ),
         expected: "no unauthenticated access to the index".to_owned(),
-        advice: "add --private; or --private=false if these ports are open on purpose".to_owned(),
+        fix: "add --private; or --private=false if these ports are open on purpose".to_owned(),
     })
 }
 

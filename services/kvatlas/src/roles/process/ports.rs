@@ -11,8 +11,8 @@ use common_server::access::{
     AccountOfToken, AllowedClients, OperatorOnlyCalls, OriginCheck, Right, TokenReviewCache,
 };
 use common_server::config::ListenAddress;
-use common_server::diagnosis::with_causes;
 use common_server::failed_calls::{FailedCallCounters, count_failed_http};
+use common_server::finding::with_causes;
 use common_server::http::with_json_errors;
 use common_server::listener::ListenerSettings;
 use common_server::port::{BoundPort, PortError};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use common_server::cgroup::Cgroups;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::memory;
 use common_server::metrics::{Metrics, ProcessUsage};
 use rustix::io::Errno;
@@ -47,7 +47,7 @@ struct Utilization {
 /// Runs until dropped. `data` is the folder of the store, if this process keeps one.
 pub(super) async fn monitor(metrics: Metrics, data: Option<PathBuf>) {
     let latest = register(&metrics);
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
     let mut sampler = ResourceSampler {
         data,
         last_cpu_seconds: None,
@@ -215,15 +215,16 @@ impl Utilization {
         (self.used / self.limit).min(1.0)
     }
 
-    /// It does not say how much is used, so that the findings of replicas are listed as one.
-    fn finding(&self) -> Diagnosis {
-        let (subject, limit, advice) = match self.resource {
+    fn finding(&self) -> Finding {
+        let (kind, subject, limit, fix) = match self.resource {
             Resource::Cpu => (
+                FindingKind::CpuLimit,
                 "CPU time",
                 format!("{:.2} cores, so it is throttled", self.limit),
                 "raise or remove the container's CPU limit",
             ),
             Resource::Memory => (
+                FindingKind::MemoryLimit,
                 "memory",
                 format!(
                     "{:.0} MiB, and is killed if it needs more",
@@ -232,6 +233,7 @@ impl Utilization {
                 "raise the container's memory limit; see docs/reference/sizing.md",
             ),
             Resource::OpenFiles => (
+                FindingKind::OpenFilesLimit,
                 "open files",
                 format!(
                     "{:.0} open files, and each connection needs one",
@@ -240,6 +242,7 @@ impl Utilization {
                 "raise the hard limit (`ulimit -Hn`, or `LimitNOFILE` of the container runtime)",
             ),
             Resource::Disk => (
+                FindingKind::DiskSpaceLimit,
                 "disk space",
                 format!(
                     "{:.0} MiB for store.data, and a full disk takes no events",
@@ -249,13 +252,13 @@ impl Utilization {
             ),
         };
 
-        Diagnosis {
+        Finding {
             level: Level::Warning,
-            part: Part::Processes,
+            kind,
             subject: subject.to_owned(),
             seen: format!("the process uses nearly all of its {limit}"),
             expected: format!("less than {:.0} % of the limit", SHORT_UNTIL * 100.0),
-            advice: advice.to_owned(),
+            fix: fix.to_owned(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
-use common_server::diagnosis::{Diagnoses, Diagnosis, Level, Part, with_causes};
+use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use scorer_prompt::{LOAD_MAX, LibraryError};
 use scorer_server::Scorer;
 use services_config::{Config, models_settings};
@@ -29,7 +29,7 @@ pub(super) async fn wait_for_tokenizers(scorer: &Scorer) {
 }
 
 pub(super) async fn follow(scorer: Arc<Scorer>, mut reloads: ReloadedConfigReceiver) {
-    let findings = Diagnoses::default();
+    let findings = FindingReporter::default();
     loop {
         let config = reloads.next().await;
         match reload(Arc::clone(&scorer), config).await {
@@ -53,14 +53,14 @@ async fn reload(scorer: Arc<Scorer>, config: Arc<Config>) -> Result<Vec<(String,
     result.await?
 }
 
-fn kept_tokenizer((model, error): &(String, LibraryError)) -> Diagnosis {
-    Diagnosis {
+fn kept_tokenizer((model, error): &(String, LibraryError)) -> Finding {
+    Finding {
         level: Level::Error,
-        part: Part::Models,
+        kind: FindingKind::TokenizerError,
         subject: format!("the changed tokenizer of model {model}"),
         seen: with_causes(error),
         expected: "a tokenizer that can be loaded".to_owned(),
-        advice: "correct the model's settings, or send SIGHUP to try again. Until then the \
+        fix: "correct the model's settings, or send SIGHUP to try again. Until then the \
                  previous tokenizer stays in use"
             .to_owned(),
     }

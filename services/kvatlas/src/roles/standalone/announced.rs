@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use indexer_ingest::{FindingKind, FindingText, IngestorMonitor};
+use common_server::finding::FindingKind;
+use indexer_ingest::{FindingText, IngestorMonitor};
 use ipnet::IpNet;
 use router_discovery::{AnnouncedEngines, ConnectedEventPublisher, PoolControl};
 use tokio_util::sync::CancellationToken;
@@ -29,7 +30,7 @@ pub(super) async fn follow(
             let describe = || FindingText {
                 seen: refusal.seen,
                 expected: refusal.expected,
-                advice: refusal.advice,
+                fix: refusal.advice,
             };
             ingestor
                 .findings()

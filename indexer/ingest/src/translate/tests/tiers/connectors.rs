@@ -79,7 +79,7 @@ fn lmcache_chunk_with_unrecoverable_parent_is_a_finding() {
     assert!(
         pipeline
             .only_finding()
-            .advice
+            .fix
             .contains("pre_caching_hash_algorithm")
     );
 }

@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Diagnosis, Level};
+use super::{Finding, Level};
 
 /// What a finding is about. The chart's alerts have the same names in their label `part`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
     /// Settings, certificates and other files.
@@ -48,24 +50,24 @@ enum Urgency {
 }
 
 /// Findings of the same rank keep their order.
-pub fn put_causes_first(findings: &mut [Diagnosis]) {
+pub fn put_causes_first(findings: &mut [Finding]) {
     findings.sort_by_key(rank);
 }
 
-fn rank(finding: &Diagnosis) -> Rank {
+fn rank(finding: &Finding) -> Rank {
     let urgency = match finding.level {
         Level::Error => Urgency::Error,
         Level::Warning => Urgency::Warning,
     };
 
-    match finding.part {
+    match finding.kind.part() {
         Part::Setup if urgency == Urgency::Warning => Rank::Precaution,
         // Such a warning may explain failing calls, but not an index that has stopped.
         Part::Models | Part::Peers if urgency == Urgency::Warning => {
             Rank::Symptom(Part::Events, urgency)
         }
         Part::Index | Part::Events | Part::Calls | Part::Readiness => {
-            Rank::Symptom(finding.part, urgency)
+            Rank::Symptom(finding.kind.part(), urgency)
         }
         part => Rank::Cause(urgency, part),
     }
@@ -77,12 +79,8 @@ mod tests {
 
     use super::*;
 
-    fn finding(level: &str, part: Option<&str>) -> Diagnosis {
-        let mut fields =
-            json!({"level": level, "subject": "", "seen": "", "expected": "", "advice": ""});
-        if let Some(part) = part {
-            fields["part"] = part.into();
-        }
+    fn finding(level: &str, part: &str) -> Finding {
+        let fields = json!({"level": level, "part": part, "subject": "", "seen": "", "expected": "", "advice": ""});
         serde_json::from_value(fields).unwrap()
     }
 
@@ -99,18 +97,12 @@ mod tests {
             ("error", "calls"),
             ("warning", "setup"),
         ]
-        .map(|(level, part)| finding(level, Some(part)));
+        .map(|(level, part)| finding(level, part));
 
         let mut findings = ordered.clone();
         findings.reverse();
         put_causes_first(&mut findings);
 
         assert_eq!(findings, ordered);
-    }
-
-    #[test]
-    fn finding_of_another_release_is_read_without_a_known_part() {
-        assert_eq!(finding("error", None).part, Part::Unknown);
-        assert_eq!(finding("error", Some("weather")).part, Part::Unknown);
     }
 }
