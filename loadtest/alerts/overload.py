@@ -142,11 +142,11 @@ class Cluster:
             command = [str(self.fleet.kvatlas), "doctor", "--json", f"--http=http://{address}"]
             findings = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
 
-            subjects = {finding["subject"].partition(" (")[0] for finding in findings}
-            calls_gone = re.search("cannot be reached|vanished|no scorer", json.dumps(findings))
-            if not subjects >= {"scorer overload", "Score throttling"} or (calls_gone and not lost):
+            kinds = {finding["kind"] for finding in findings}
+            calls_gone = kinds & {"scorer_unreachable", "process_vanished", "no_scorer"}
+            if not kinds >= {"scorer_overload", "score_throttling"} or (calls_gone and not lost):
                 raise Failure(f"doctor at {address} misses or misnames the overload: {findings}")
-        print(f"both alerts fire, and doctor at every process finds: {', '.join(sorted(subjects))}", flush=True)
+        print(f"both alerts fire, and doctor at every process finds: {', '.join(sorted(kinds))}", flush=True)
 
     def expect_recovery(self, capacity: float) -> None:
         self.chats.rate = capacity / 3

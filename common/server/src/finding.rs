@@ -115,12 +115,12 @@ pub fn register(registry: &mut Registry) {
         scrape.gauge(
             "kvatlas_process_findings",
             "Findings of kvatlas doctor: of the whole cluster if this process has a scorer, otherwise \
-             of this process.",
+             of this process",
             counts.values().sum::<usize>(),
         );
         let by_kind = scrape.gauges(
             "kvatlas_process_findings_by_kind",
-            "The same findings by their kind. A kind without findings has no series.",
+            "The same findings by their kind. A kind without findings has no series",
         );
         for (kind, count) in counts {
             by_kind.add(&[("kind", kind)], count);

@@ -301,10 +301,13 @@ groups:
     labels: {severity: warning, part: calls}
     annotations:
       summary: Most requests of a picker are routed without regard to their prefix. kvatlas_epp_fallbacks_total says why.
-  # The gauge does not say which parts have findings.
+  # One alert for each kind, so that each can be silenced. A kind has a series only while it has findings.
+  # A process of 0.5.0 has only the total. Routes may match `part: unknown`, so that label stays.
   - alert: KVAtlasFinding
-    expr: max(kvatlas_process_findings{job="kvatlas"}) > 0
+    expr: >-
+      max by (kind) (kvatlas_process_findings_by_kind{job="kvatlas"} > 0
+      or ignoring (kind) label_replace(kvatlas_process_findings{job="kvatlas"} > 0, "kind", "unknown", "", ""))
     for: 5m
     labels: {severity: warning, part: unknown}
     annotations:
-      summary: KVAtlas has found a problem. The dashboard, or `kvatlas doctor` in any pod, describes it and suggests a fix.
+      summary: KVAtlas has found a problem, which the label `kind` names. The dashboard, or `kvatlas doctor` in any pod, describes it and suggests a fix.

@@ -41,7 +41,7 @@ tests:
   - {eval_time: 6m, alertname: KVAtlasPodDown, exp_alerts: [{exp_labels: {severity: warning, part: processes, job: kvatlas, pod: store-1}}]}
   - {eval_time: 6m, alertname: KVAtlasStoreNodeNotReady, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
   - {eval_time: 3m, alertname: KVAtlasScorerWithoutStore, exp_alerts: [{exp_labels: {severity: warning, part: index}}]}
-  - {eval_time: 6m, alertname: KVAtlasFinding, exp_alerts: [{exp_labels: {severity: warning, part: unknown}}]}
+  - {eval_time: 6m, alertname: KVAtlasFinding, exp_alerts: [{exp_labels: {severity: warning, part: unknown, kind: unknown}}]}
 
 - name: in a rollout, some engine may always be silent or starting
   interval: 1m

@@ -1,6 +1,6 @@
 //! The suite knows what it broke, so it can judge `kvatlas doctor`.
 //!
-//! While one fault lasts, the first finding must name the broken part, and the text must fit on a
+//! While one fault lasts, the first finding must have a kind that fits it, and the text must fit on a
 //! screen. After the recovery, no finding may remain.
 
 use std::fmt;
@@ -32,52 +32,53 @@ const FIRST_RENEWAL: Duration = Duration::from_secs(3);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the first finding must say.
+/// What the first finding must be.
 pub(crate) struct Cause {
-    /// The finding must be about one of these parts, and contain the text beside that part.
+    /// The finding must have one of these kinds, and its subject the name beside that kind.
     accepted: Vec<(&'static str, String)>,
     /// `doctor` asks another scorer than this process, if there is one.
     victim: Option<NetworkParty>,
 }
 
 impl Cause {
-    pub(crate) fn new(part: &'static str, text: impl Into<String>) -> Self {
+    /// A finding of one of these kinds, about anything.
+    pub(crate) fn new(kinds: &[&'static str]) -> Self {
+        Self::about(kinds, "")
+    }
+
+    pub(crate) fn about(kinds: &[&'static str], name: &str) -> Self {
         Self {
-            accepted: vec![(part, text.into())],
+            accepted: kinds.iter().map(|kind| (*kind, name.to_owned())).collect(),
             victim: None,
         }
     }
 
-    /// A finding in `part` that has the name of this process.
-    pub(crate) fn process(part: &'static str, process: &Member) -> Self {
+    pub(crate) fn process(kinds: &[&'static str], process: &Member) -> Self {
         // A process is named by its host and its HTTP port.
         let port = process.server.address(Port::Http).port();
         Self {
             victim: Some(process.who),
-            ..Self::new(part, format!(":{port}"))
+            ..Self::about(kinds, &format!(":{port}"))
         }
     }
 
     /// Processes that cannot reach a scorer name it by its gRPC address.
-    pub(crate) fn scorer(scorer: &Scorer) -> Self {
-        let unreached = format!("scorer {}", loopback(scorer.grpc));
-        Self::process("processes", &scorer.member).or(Self::new("processes", unreached))
+    pub(crate) fn scorer(kinds: &[&'static str], scorer: &Scorer) -> Self {
+        let unreached = Self::about(&["scorer_unreachable"], &loopback(scorer.grpc).to_string());
+        Self::process(kinds, &scorer.member).or(unreached)
     }
 
     pub(crate) fn store_node(id: u64) -> Self {
-        Self::new("store", format!("store node {id} at"))
+        Self::about(&["store_node_absent"], &format!("node {id} "))
     }
 
     /// Nodes that run report their lost majority. Otherwise only the scorers can tell.
     pub(crate) fn whole_store(cluster: &Cluster) -> Self {
         let nodes = cluster.nodes.iter();
         let reporting = nodes.filter(|_| cluster.settings.backend == Backend::Raft);
-        let vanished = reporting.map(|node| Self::process("processes", &node.member));
+        let vanished = reporting.map(|node| Self::process(&["process_vanished"], &node.member));
 
-        let unusable = Self::new("store", "no majority")
-            .or(Self::new("index", "store unavailable"))
-            .or(Self::new("index", "the store has been silent"));
-        vanished.fold(unusable, Self::or)
+        vanished.fold(Self::new(&["store_no_majority", "index_stale"]), Self::or)
     }
 
     pub(crate) fn or(mut self, other: Self) -> Self {
@@ -87,16 +88,16 @@ impl Cause {
     }
 
     fn is_named_by(&self, finding: &Finding) -> bool {
-        self.accepted.iter().any(|(part, text)| {
-            finding.part == *part && (finding.subject.contains(text) || finding.seen.contains(text))
-        })
+        self.accepted
+            .iter()
+            .any(|(kind, name)| finding.kind == *kind && finding.subject.contains(name))
     }
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let accepted = self.accepted.iter();
-        let described = accepted.map(|(part, text)| format!("a finding in {part} with `{text}`"));
+        let described = accepted.map(|(kind, name)| format!("{kind} {name}").trim().to_owned());
         f.write_str(&Vec::from_iter(described).join(" or "))
     }
 }
@@ -238,17 +239,13 @@ impl World {
     /// Whether the finding is true without any fault.
     fn is_caused_by_setup(&self, finding: &Finding) -> bool {
         // The disk of a busy machine may really be slow.
-        finding.subject.starts_with("disk of ")
-            && self.cluster.settings.scenario != Scenario::SlowDisks
+        finding.kind == "store_slow_disk" && self.cluster.settings.scenario != Scenario::SlowDisks
     }
 
     /// Whether the finding rightly stays, because the scenario does not apply its remedy.
     fn outlasts_recovery(&self, finding: &Finding) -> bool {
         // Ingestors and scorers keep the addresses of nodes that have moved or were replaced.
-        let Some(named) = finding.subject.strip_prefix("store address ") else {
-            return false;
-        };
-        let addresses = self.cluster.addresses();
-        self.backend() == Backend::Raft && !addresses.iter().any(|own| named.starts_with(own))
+        let is_current = |own: &String| finding.subject.contains(own);
+        finding.kind == "store_address_unused" && !self.cluster.addresses().iter().any(is_current)
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Doctor<'a> {
 
 pub(crate) struct Finding {
     pub(crate) level: String,
-    pub(crate) part: String,
+    pub(crate) kind: String,
     pub(crate) subject: String,
     pub(crate) seen: String,
 }
@@ -81,7 +81,7 @@ impl Finding {
 
         Ok(Self {
             level: field("level")?,
-            part: field("part")?,
+            kind: field("kind")?,
             subject: field("subject")?,
             seen: field("seen")?,
         })
@@ -92,10 +92,10 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             level,
-            part,
+            kind,
             subject,
             seen,
         } = self;
-        write!(f, "{level} in {part}, {subject}: {seen}")
+        write!(f, "{level} {kind}, {subject}: {seen}")
     }
 }

@@ -68,8 +68,8 @@ impl FindingKind {
     #[must_use]
     pub fn of_engine_outage(level: Level) -> Self {
         match level {
-            Level::Warning => Self::EngineNotServing,
-            Level::Error => Self::EngineDown,
+            Level::Warning => FindingKind::EngineNotServing,
+            Level::Error => FindingKind::EngineDown,
         }
     }
 }
@@ -116,7 +116,7 @@ kinds! {
         StoreNoMajority = "store_no_majority",
         /// A member does not take part
         StoreNodeAbsent = "store_node_absent",
-        /// A node of `store.peers` has not joined
+        /// A node of `store.peers` is no member
         StoreNodeUnjoined = "store_node_unjoined",
         /// The store cannot lose either voter
         StoreTwoVoters = "store_two_voters",
@@ -264,8 +264,8 @@ kinds! {
         CacheGroupMismatch = "cache_group_mismatch",
         /// LMCache has not announced a prefix
         WaitingChunks = "waiting_chunks",
-        /// The index does not learn blocks that it lacks
-        MissingBlocks = "missing_blocks",
+        /// The index does not learn an engine's cache
+        NotLearning = "not_learning",
         /// Blocks wait for an unknown parent
         UnlinkedBlocks = "unlinked_blocks",
         /// The index listed more blocks than fit

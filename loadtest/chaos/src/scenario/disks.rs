@@ -42,7 +42,7 @@ pub(super) async fn slow_disks(world: &mut World, dice: &mut ScenarioRng) -> Res
     world.step(format!("delay every fsync by {delay:?}"));
     let term_before = world.cluster.term().await?;
     set_disk_delay(world, delay)?;
-    let cause = Cause::new("store", "the disk is slow");
+    let cause = Cause::new(&["store_slow_disk"]);
     world.hold_until_diagnosed(BEYOND_LEASE, &cause).await;
 
     let ingestor = &world.cluster.ingestors[0].server;
@@ -162,7 +162,7 @@ pub(super) async fn disk_full(world: &mut World, dice: &mut ScenarioRng) -> Resu
         [id] => Cause::store_node(id),
         _ => Cause::whole_store(&world.cluster),
     };
-    let cause = cause.or(Cause::new("processes", "disk space"));
+    let cause = cause.or(Cause::new(&["disk_space_limit"]));
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;
 
     let mut restarted = Vec::from_iter(victims.into_iter().map(NetworkParty::Node));

@@ -49,7 +49,12 @@ pub(super) async fn run(world: &mut World, dice: &mut ScenarioRng) -> Result<()>
     let mut engine = LargeEngine::connect(world).await?;
     let overfilled = serve(world, &mut engine, TOO_MANY_BLOCKS, TOO_MANY_BLOCKS).await;
     overfilled.context(SHORTAGE_RULE)?;
-    let cause = Cause::new("store", "blocks of the store").or(Cause::new("store", "memory of"));
+    let cause = Cause::new(&[
+        "store_full",
+        "store_nearly_full",
+        "redis_full",
+        "redis_nearly_full",
+    ]);
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;
 
     let nodes = Vec::from_iter(world.cluster.nodes.iter().map(|node| node.member.who));

@@ -97,10 +97,11 @@ fn freeze(world: &mut World, who: NetworkParty) -> Result<Cause> {
 }
 
 fn missing(world: &mut World, who: NetworkParty) -> Result<Cause> {
+    let vanished = &["process_vanished"];
     Ok(match who {
         NetworkParty::Node(id) => Cause::store_node(id),
-        NetworkParty::Scorer(index) => Cause::scorer(&world.cluster.scorers[index]),
-        _ => Cause::process("processes", world.cluster.member(who)?),
+        NetworkParty::Scorer(index) => Cause::scorer(vanished, &world.cluster.scorers[index]),
+        _ => Cause::process(vanished, world.cluster.member(who)?),
     })
 }
 
@@ -119,7 +120,7 @@ fn freeze_ingestors(world: &World) -> Result<Cause> {
 }
 
 fn no_ingestor() -> Cause {
-    Cause::new("processes", "no ingestor")
+    Cause::new(&["no_ingestor"])
 }
 
 async fn stop_engine_until_diagnosed(world: &World) -> Result<()> {
@@ -147,7 +148,8 @@ fn cut_off_engine(world: &World) -> Cause {
 /// The engines are in no pool, so KVAtlas knows them only by their KV events.
 fn missing_engine(world: &World, number: usize) -> Cause {
     let socket = &world.cluster.event_sockets[number];
-    Cause::new("events", Engine::address_of(number)).or(Cause::new("events", socket))
+    Cause::about(&["engine_unheard"], &Engine::address_of(number))
+        .or(Cause::about(&["not_connected"], socket))
 }
 
 fn cut_off_node(world: &World, dice: &mut ScenarioRng) -> Cause {
@@ -165,5 +167,5 @@ async fn kill_majority(world: &mut World, dice: &mut ScenarioRng) -> Result<Caus
     for id in nodes.into_iter().skip(1) {
         world.cluster.node(id)?.member.kill().await?;
     }
-    Ok(Cause::new("store", "no majority"))
+    Ok(Cause::new(&["store_no_majority"]))
 }

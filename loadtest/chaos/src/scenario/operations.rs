@@ -88,7 +88,7 @@ async fn diagnose_lost_disks(world: &mut World, lost: &[u64]) -> Result<()> {
         node.member.spawn()?;
     }
 
-    let cause = Cause::new("store", "empty directory");
+    let cause = Cause::new(&["store_no_majority"]);
     world.hold_until_diagnosed(Duration::ZERO, &cause).await;
 
     for id in lost {

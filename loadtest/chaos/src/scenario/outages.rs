@@ -44,7 +44,7 @@ pub(super) async fn api_server(world: &mut World, dice: &mut ScenarioRng) -> Res
             .links
             .set(scorer.member.who, NetworkParty::ApiServer, quality);
     }
-    let cause = Cause::new("setup", "service accounts");
+    let cause = Cause::new(&["token_review_failing"]);
     world.hold_until_diagnosed(BEYOND_REVIEW, &cause).await;
 
     let scorer = NetworkParty::Scorer(dice.below(world.cluster.scorers.len()));
@@ -87,7 +87,7 @@ pub(super) async fn lagging_scorer(world: &mut World, dice: &mut ScenarioRng) ->
 
     world.step(format!("{scorer} loses the store ({outage:?})"));
     set_links_to_store(world, scorer, outage);
-    let cause = Cause::process("index", world.cluster.member(scorer)?);
+    let cause = Cause::process(&["index_stale"], world.cluster.member(scorer)?);
     let (published, ()) = tokio::join!(
         publish_backlog(world),
         world.hold_until_diagnosed(BEYOND_LEASE, &cause)

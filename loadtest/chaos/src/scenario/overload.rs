@@ -21,6 +21,9 @@ use crate::links::NetworkParty;
 use crate::member::Member;
 use crate::world::World;
 
+/// The kinds of findings about a process that lacks CPU time, and may therefore stop reporting.
+const THROTTLED: &[&str] = &["cpu_limit", "process_vanished"];
+
 /// So little that the suite can overload the scorer from the same machine.
 const SCORER_CORES: f64 = 0.25;
 
@@ -68,10 +71,12 @@ fn cause_of_throttling(world: &mut World, who: NetworkParty) -> Result<Option<Ca
         _ if backend == Backend::Standalone => None,
         NetworkParty::Node(_) if backend.is_redis() => None,
         NetworkParty::Node(id) => {
-            Some(Cause::process("processes", process).or(Cause::store_node(id)))
+            Some(Cause::process(THROTTLED, process).or(Cause::store_node(id)))
         }
-        NetworkParty::Scorer(index) => Some(Cause::scorer(&world.cluster.scorers[index])),
-        _ => Some(Cause::process("processes", process)),
+        NetworkParty::Scorer(index) => {
+            Some(Cause::scorer(THROTTLED, &world.cluster.scorers[index]))
+        }
+        _ => Some(Cause::process(THROTTLED, process)),
     })
 }
 
@@ -139,9 +144,12 @@ pub(super) async fn overloaded_scorer(world: &mut World, dice: &mut ScenarioRng)
 /// The findings of a standalone have no process's name.
 fn cause_of_overload(world: &World, scorer: &Member) -> Cause {
     if world.backend() == Backend::Standalone {
-        Cause::new("processes", "CPU time").or(Cause::new("calls", "scorer overload"))
+        Cause::new(&["cpu_limit", "scorer_overload"])
     } else {
-        Cause::process("processes", scorer).or(Cause::process("calls", scorer))
+        Cause::process(THROTTLED, scorer).or(Cause::process(
+            &["scorer_overload", "score_failing"],
+            scorer,
+        ))
     }
 }
 

@@ -1,11 +1,12 @@
 //! The shape of the project as a test: who may import whom, and who owns which library. The reasons
 //! are in `docs/contributing/architecture.md`.
 //!
-//! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the reference of
-//! settings anew after a wanted change.
+//! `KVATLAS_WRITE_GOLDEN=1` writes the graph, the printed configuration and the references of
+//! settings and findings anew after a wanted change.
 
 mod engine_flags;
 mod features;
+mod findings;
 mod manual;
 mod module_order;
 mod rules;

@@ -134,7 +134,7 @@ fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Finding {
     let trust = endpoint.trust().as_str();
     if endpoint.lost == 0 {
         return warning(
-            FindingKind::MissingBlocks,
+            FindingKind::NotLearning,
             subject,
             &format!("trust {trust}: some of its blocks were left out"),
             "trust exact",
@@ -144,7 +144,7 @@ fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Finding {
     }
 
     warning(
-        FindingKind::MissingBlocks,
+        FindingKind::NotLearning,
         subject,
         &format!("trust {trust}: its first messages were not seen"),
         "an index that learns what the engine has cached",
@@ -181,7 +181,7 @@ fn stays_suspect(
     if endpoint.lost > 0 && endpoint.learning.is_none() {
         let seen = format!("trust suspect: {} messages lost", endpoint.lost);
         return Some(warning(
-            FindingKind::Lost,
+            FindingKind::NotLearning,
             subject,
             &seen,
             NO_GAP,
@@ -213,16 +213,19 @@ fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Finding> {
         return None;
     }
 
-    let fix = match endpoint.lost {
-        0 => "they count again once the engine stores the parent",
-        _ => SWITCH_FORMAT,
+    let (kind, fix) = match endpoint.lost {
+        0 => (
+            FindingKind::UnlinkedBlocks,
+            "they count again once the engine stores the parent",
+        ),
+        _ => (FindingKind::NotLearning, SWITCH_FORMAT),
     };
     let seen = format!(
         "{} blocks wait for a parent that was never seen",
         endpoint.parked
     );
     Some(warning(
-        FindingKind::UnlinkedBlocks,
+        kind,
         subject,
         &seen,
         "every block's parent known",

@@ -103,9 +103,8 @@ impl ScorerSampleSource {
         };
 
         // Other failures may pass, and are no reason to give up a connection that works.
-        let failure = explain(&status, scorer.is_encrypted);
-        if failure.seen.contains("invalid peer certificate") {
-            return Err(failure);
+        if with_causes(&status).contains("invalid peer certificate") {
+            return Err(explain(&status, scorer.is_encrypted));
         }
         Ok(())
     }
