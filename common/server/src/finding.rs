@@ -1,7 +1,7 @@
 //! The findings of this process, in one registry for its log, its metrics and `kvatlas doctor`.
 //!
-//! Each component of the process reports through its own [`FindingReporter`]. A finding is logged once when it
-//! appears and once when it is resolved.
+//! Each component of the process reports through its own [`FindingReporter`]. A finding is
+//! logged once when it appears and once when it is resolved.
 
 mod json;
 mod kind;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use indexer_store::FreshnessConfirmations;
+use indexer_store::WITH_TLS;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -285,8 +286,10 @@ impl NodeHealth {
 
         let state = self.state.lock();
         if state.removed {
-            let advice = "stop it, or add it again with `kvatlas store join`";
-            return Some(format!("this node was removed from the cluster; {advice}"));
+            return Some(format!(
+                "this node was removed from the cluster; stop it, or add it again with `kvatlas store \
+                 join --node ID=HOST:PORT --at NODE` {WITH_TLS}"
+            ));
         }
         if let Some(reason) = &state.other_store {
             return Some(reason.clone());

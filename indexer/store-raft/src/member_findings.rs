@@ -2,7 +2,7 @@
 //! check each other. Scorers check the store that they follow, because `kvatlas doctor` asks
 //! scorers.
 //!
-//! A finding advises a start, a removal or a recovery only if the node is known to be down. A node
+//! A finding advises a start, a replacement or a recovery only if the node is known to be down. A node
 //! that is slow, or whose DNS name still has its former address, returns by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::BoxFuture;
+use indexer_store::WITH_TLS;
 use indexer_store::fsync::slow_disk;
 use tokio::time::{Instant, sleep};
 
@@ -39,26 +40,46 @@ pub fn check_members(node: Arc<RaftStore>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// The nodes of `store.peers` that have never been members. Only the leader's list admits nodes.
+/// The nodes of `store.peers` that are no members. Only the leader's list admits nodes.
 fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Finding> {
     let node = &store.node;
     if !node.cluster.leads() {
         return Vec::new();
     }
 
-    let is_member = |id| status.nodes.iter().any(|member| member.node_id == id);
-    let mut peers = node.cluster.peers();
-    peers.retain(|id, _| !is_member(*id) && !node.machine.was_removed(*id));
+    // A scale-down removes nodes before `store.peers` changes. Two voters have a finding of their own.
+    let may_have_shrunk = voters(status).count() > 1;
 
-    let finding = |(id, address)| Finding {
-        level: Level::Warning,
-        kind: FindingKind::StoreNodeUnjoined,
-        subject: format!("store node {id} at {address}"),
-        seen: "store.peers names it, but it has not joined the store".to_owned(),
-        expected: "each node of store.peers as a member".to_owned(),
-        fix: "read the node's log; if there is no such node, delete it from store.peers".to_owned(),
-    };
-    peers.into_iter().map(finding).collect()
+    let mut found = Vec::new();
+    for (id, address) in node.cluster.peers() {
+        let is_member = status.nodes.iter().any(|member| member.node_id == id);
+        let was_removed = node.machine.was_removed(id);
+        if is_member || (was_removed && may_have_shrunk) {
+            continue;
+        }
+
+        let (seen, first_step) = if was_removed {
+            let join = join_command(&format!("{id}={address}"), status);
+            (
+                "it was removed from the store",
+                format!("start the node, and run {join}"),
+            )
+        } else {
+            (
+                "it has not joined the store",
+                "read the node's log".to_owned(),
+            )
+        };
+        found.push(Finding {
+            level: Level::Warning,
+            kind: FindingKind::StoreNodeUnjoined,
+            subject: format!("store node {id} at {address}"),
+            seen: format!("store.peers names it, but {seen}"),
+            expected: "each node of store.peers as a member".to_owned(),
+            fix: format!("{first_step}; if there is no such node, delete it from store.peers"),
+        });
+    }
+    found
 }
 
 /// This process's findings about the members of one store. They end when this is dropped.
@@ -167,10 +188,6 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
         .collect();
     let has_lost_majority = !has_leader(status) && !status.nodes.is_empty();
 
-    let mut members = status.nodes.iter();
-    let present = members.find(|member| absence(status, member).is_none());
-    let at = present.map_or("NODE", |member| &member.address);
-
     let mut found = Vec::new();
     if has_lost_majority {
         found.push(lost_majority(status, &absent, down));
@@ -181,8 +198,10 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
         } else if has_lost_majority {
             "start it again".to_owned()
         } else {
-            let id = member.node_id;
-            format!("start it again; if it is lost for good: kvatlas store remove {id} --at {at}")
+            format!(
+                "start it again. If its disk or host is lost, start it with the same ID and an empty \
+                 data directory; see {GUIDE}#replace-a-disk-or-a-host"
+            )
         };
         found.push(Finding {
             level: Level::Warning,
@@ -193,7 +212,41 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
             fix,
         });
     }
+    if !has_lost_majority && voters(status).count() == 2 {
+        found.push(two_voters(status));
+    }
     found
+}
+
+/// A majority of two is both, so this store stops more often than one with a single node.
+fn two_voters(status: &ClusterStatus) -> Finding {
+    Finding {
+        level: Level::Warning,
+        kind: FindingKind::StoreTwoVoters,
+        subject: subject_of_store(voters(status)),
+        seen: "it has two voters, so the loss of either stops the store".to_owned(),
+        expected: "three voters or more".to_owned(),
+        fix: format!(
+            "list a third node in store.peers, and start it. If it was removed earlier, also run {}; \
+             without store.peers, then `kvatlas store promote ID` likewise. See {GUIDE}#add-a-node",
+            join_command("ID=HOST:PORT", status)
+        ),
+    }
+}
+
+fn join_command(node: &str, status: &ClusterStatus) -> String {
+    let at = present_address(status);
+    format!("`kvatlas store join --node {node} --at {at}` {WITH_TLS}")
+}
+
+/// An address at which a command reaches the store.
+fn present_address(status: &ClusterStatus) -> &str {
+    let present = present_members(status).next();
+    present.map_or("NODE", |(member, _)| &member.address)
+}
+
+fn voters(status: &ClusterStatus) -> impl Iterator<Item = &MemberStatus> {
+    status.nodes.iter().filter(|member| member.voter)
 }
 
 /// The members that take part in the Raft cluster, with their reports.
@@ -218,9 +271,11 @@ fn slow_disks(status: &ClusterStatus) -> impl Iterator<Item = Finding> {
 
 fn fix_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
     if is_empty(member) {
+        let node = format!("{}={}", member.node_id, member.address);
         return format!(
-            "it joins by itself if it has store.peers and the store has a leader; otherwise see \
-             its log, and {GUIDE}"
+            "it joins by itself if it has store.peers and the store has a leader; otherwise run {}, \
+             or see its log",
+            join_command(&node, status)
         );
     }
 
@@ -270,12 +325,6 @@ fn lost_majority(
     absent: &[(&MemberStatus, String)],
     down: &[NodeId],
 ) -> Finding {
-    let addresses: Vec<_> = status
-        .nodes
-        .iter()
-        .map(|member| member.address.as_str())
-        .collect();
-
     let mut seen = "no majority of its nodes follows a leader, so nothing is appended".to_owned();
     for (member, reason) in absent {
         seen += &format!("; {}: {reason}", subject(member));
@@ -284,7 +333,7 @@ fn lost_majority(
     Finding {
         level: Level::Error,
         kind: FindingKind::StoreNoMajority,
-        subject: format!("store {}", addresses.join(", ")),
+        subject: subject_of_store(status.nodes.iter()),
         seen,
         expected: EXPECTED_MAJORITY.to_owned(),
         fix: majority_fix(status, down),
@@ -292,9 +341,9 @@ fn lost_majority(
 }
 
 fn majority_fix(status: &ClusterStatus, down: &[NodeId]) -> String {
-    let voters = || status.nodes.iter().filter(|member| member.voter);
-    let remaining = voters().filter(|member| !down.contains(&member.node_id) && !is_empty(member));
-    let may_have_majority = remaining.count() > voters().count() / 2;
+    let remaining =
+        voters(status).filter(|member| !down.contains(&member.node_id) && !is_empty(member));
+    let may_have_majority = remaining.count() > voters(status).count() / 2;
 
     let with_longest_log = present_members(status)
         .map(|(_, node)| node)
@@ -307,18 +356,26 @@ fn majority_fix(status: &ClusterStatus, down: &[NodeId]) -> String {
     };
 
     let first_step = if down.is_empty() {
-        "too many nodes have lost their data, so"
+        "too many nodes have lost their data, so".to_owned()
     } else {
-        "start the nodes that are down, or name their new addresses with `kvatlas store update`. \
-         Only if they are lost for good,"
+        format!(
+            "start the nodes that are down. If they have moved, run `kvatlas store update --node \
+             ID=HOST:PORT --at {}` for each {WITH_TLS}. Only if they are lost for good,",
+            present_address(status)
+        )
     };
     format!(
-        "{first_step} stop node {id} and recover from its data directory: kvatlas store recover \
-         --from DIR --data NEW_DIR --node-id {id} --advertise {}. On Kubernetes, follow \
-         docs/guides/operate/backup.md#recover-from-a-lost-quorum instead",
+        "{first_step} stop node {id}, run `kvatlas store recover --from DIR --data NEW_DIR --node-id \
+         {id} --advertise {}`, start it with NEW_DIR, and then the others with empty directories. On \
+         Kubernetes, follow docs/guides/operate/backup.md#recover-from-a-lost-quorum instead",
         node.address,
         id = node.node_id
     )
+}
+
+fn subject_of_store<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> String {
+    let addresses = Vec::from_iter(members.map(|member| member.address.as_str()));
+    format!("store {}", addresses.join(", "))
 }
 
 fn subject(member: &MemberStatus) -> String {
@@ -444,6 +501,37 @@ mod tests {
     }
 
     #[test]
+    fn store_with_exactly_two_voters_is_a_finding_also_beside_a_learner() {
+        for (voter_count, expected) in [
+            (1, vec![]),
+            (2, vec![FindingKind::StoreTwoVoters]),
+            (3, vec![]),
+        ] {
+            let mut status = status(Some(1), ["", "", ""]);
+            for learner in &mut status.nodes[voter_count..] {
+                learner.voter = false;
+            }
+
+            let kinds = Vec::from_iter(diagnose(&status, &[]).iter().map(|found| found.kind));
+            assert_eq!(kinds, expected, "{voter_count} voters");
+        }
+    }
+
+    #[test]
+    fn absent_members_keep_the_texts_that_scorers_of_0_5_0_look_for() {
+        let found = diagnose(&status(None, ["refused", "", ""]), &[]);
+
+        let expected = Vec::from_iter(found.iter().map(|found| &*found.expected));
+        assert_eq!(
+            expected,
+            [
+                "more than half of the nodes",
+                "all nodes of the store: with fewer, it may stop at the next loss"
+            ]
+        );
+    }
+
+    #[test]
     fn wrong_node_at_a_members_address_is_reported() {
         let mut other = status(Some(1), ["", "", ""]);
         for (member, cluster) in other.nodes.iter_mut().zip([7, 8]) {
@@ -460,7 +548,7 @@ mod tests {
         );
     }
 
-    /// All fix after the store has had this status for `time`.
+    /// All fixes after the store has had this status for `time`.
     async fn fixes_after(time: Duration, status: &ClusterStatus) -> String {
         let mut findings = MemberFindings::default();
         findings.down_members(status);
@@ -507,7 +595,10 @@ mod tests {
             node.last_log = None;
         }
 
-        for (status, command) in [(one_down, "store remove 3"), (two_empty, "--node-id 1")] {
+        for (status, command) in [
+            (one_down, "same ID and an empty"),
+            (two_empty, "--node-id 1"),
+        ] {
             let fix = fixes_after(DNS_DELAY_MAX, &status).await;
             assert!(fix.contains(command), "{fix}");
         }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use indexer_store::WITH_TLS;
 use openraft::ServerState;
 use parking_lot::Mutex;
 use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreStatus};
@@ -93,14 +94,18 @@ impl Node {
 
     fn advice_for_new_node(&self) -> String {
         let advice = if self.cluster.settings.bootstrap {
-            "start all nodes of store.peers that are down, and they create the store or admit this node"
+            "start all nodes of store.peers that are down, and they create the store or admit this node".to_owned()
         } else {
-            "run `kvatlas store init --at NODE`, or join an existing store"
+            format!(
+                "add it to its store with `kvatlas store join --node ID=HOST:PORT --at NODE`. If there is \
+                 no store yet, run `kvatlas store init --at NODE` with one --node ID=HOST:PORT for each \
+                 node {WITH_TLS}"
+            )
         };
 
         match self.not_admitted.lock().as_ref() {
             Some(refusal) => format!("{advice}; through store.peers: {refusal}"),
-            None => advice.to_owned(),
+            None => advice,
         }
     }
 

@@ -52,3 +52,6 @@ pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTl
 pub use watched_state::{
     FreshnessConfirmations, WatchedState, WatchedStateStats, register_state_metrics,
 };
+
+/// Follows a `kvatlas store` command in a finding's fix. Such a command needs the files of `store.tls`.
+pub const WITH_TLS: &str = "(with TLS, add --config FILE)";

@@ -227,20 +227,26 @@ fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{ending}")
 }
 
-/// Such as `gateway 2 ready, 1 left; scorer 2 ready`.
+/// Such as `gateway 2 ready, 1 shut down; scorer 2 ready`.
 fn count_processes(processes: &[ListedProcess]) -> String {
     let mut by_role: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
     for process in processes {
+        // After a number, "left" would read as "remaining".
+        let state = match process.state.as_str() {
+            "left" => "shut down",
+            state => state,
+        };
         let by_state = by_role.entry(&process.role).or_default();
-        *by_state.entry(&process.state).or_default() += 1;
+        *by_state.entry(state).or_default() += 1;
     }
 
     let mut roles = Vec::new();
-    for (role, by_state) in by_role {
-        let states = by_state
-            .iter()
-            .map(|(state, count)| format!("{count} {state}"));
-        roles.push(format!("{role} {}", Vec::from_iter(states).join(", ")));
+    for (role, mut by_state) in by_role {
+        let mut text = format!("{role} {} ready", by_state.remove("ready").unwrap_or(0));
+        for (state, count) in by_state {
+            text += &format!(", {count} {state}");
+        }
+        roles.push(text);
     }
     roles.join("; ")
 }
@@ -307,6 +313,48 @@ mod tests {
         let text = as_text(&serde_json::from_value(answer).unwrap(), &[]);
         assert_eq!(text.lines().count(), 6, "{text}");
         assert!(text.contains("and 997 more") && text.ends_with("\n0 findings\n"));
+    }
+
+    #[test]
+    fn doctor_prints_a_known_kind_and_other_findings_as_0_5_0_did() {
+        let as_0_5_0 = "error: s\n  seen:     a\n  expected: b\n  fix:      c\n";
+
+        for (kind, last_line) in [
+            (Some("store_full"), "  kind:     store_full\n"),
+            (Some("store_on_fire"), ""),
+            (None, ""),
+        ] {
+            let mut finding = json!({"level": "error", "part": "store", "subject": "s", "seen": "a",
+                "expected": "b", "advice": "c"});
+            if let Some(kind) = kind {
+                finding["kind"] = kind.into();
+            }
+            let answer = json!({"findings": [finding], "processes": []});
+            let answer: FindingsAnswer = serde_json::from_value(answer).unwrap();
+
+            let text = as_text(&answer, &answer.findings);
+            assert_eq!(text, format!("{as_0_5_0}{last_line}\n1 finding\n"));
+        }
+    }
+
+    #[test]
+    fn process_counts_begin_with_the_ready_ones() {
+        let listed = [
+            ("store", "left"),
+            ("store", "ready"),
+            ("store", "ready"),
+            ("scorer", "left"),
+        ];
+        let processes = listed.map(|(role, state)| {
+            let process = json!({"name": "", "role": role, "version": "", "state": state,
+                "started_at_ms": 0, "ingests": false, "pools": [], "findings": []});
+            serde_json::from_value(process).unwrap()
+        });
+
+        assert_eq!(
+            count_processes(&processes),
+            "scorer 0 ready, 1 shut down; store 2 ready, 1 shut down"
+        );
     }
 
     #[test]

@@ -186,7 +186,9 @@ async fn ask<T>(
     }
 
     match last_error {
-        Some(error) => Err(error).context("no node answers; is --at right?"),
+        Some(error) => {
+            Err(error).context("no node answers; is --at right? With TLS, add --config FILE")
+        }
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
 }

@@ -357,8 +357,8 @@ fn describe_refusal() -> FindingText {
         seen: "the store rejected the publisher's messages".to_owned(),
         expected: "fewer publishers than the store's limit".to_owned(),
         fix: "the store probably has too many publishers: remove endpoints that are gone with \
-                 `kvatlas forget`. If the engine has served about 1,000 adapters, let the store switch \
-                 to its newest format"
+                 `kvatlas forget CLUSTER/ADDRESS --http URL`, with this process's URL. If the engine has \
+              served about 1,000 adapters, let the store switch to its newest format"
             .to_owned(),
     }
 }

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use indexer_store::WITH_TLS;
 use proto_api::v1::{StoreMember, StoreRefusalReason};
 
 use super::{Changed, MembershipManager, refuse};
@@ -31,7 +32,7 @@ impl MembershipManager {
             if self.fits_pattern(id, address) && self.is_empty(id, address).await {
                 return Ok(());
             }
-            let message = format!("node {id} was removed; `{command}` adds it again");
+            let message = format!("node {id} was removed; {command} adds it again");
             return refuse(StoreRefusalReason::Removed, message);
         }
 
@@ -41,7 +42,7 @@ impl MembershipManager {
         let leader = self.cluster.settings.node_id;
         let message = format!(
             "store.peers of the leader, node {leader}, does not name node {id} at {address}; add \
-             it to store.peers of all nodes, or run `{command}`"
+             it to store.peers of all nodes, or run {command}"
         );
         refuse(StoreRefusalReason::NotNamed, message)
     }
@@ -65,7 +66,7 @@ impl MembershipManager {
 
         let message = format!(
             "node {id} at {known} may only be restarting; a node at another address replaces it \
-             after {} s of silence, or at once by `{}`",
+             after {} s of silence, or at once by {}",
             RESTART_GRACE.as_secs(),
             join_command(id, address)
         );
@@ -90,5 +91,5 @@ impl MembershipManager {
 }
 
 fn join_command(id: NodeId, address: &str) -> String {
-    format!("kvatlas store join --node {id}={address} --at NODE")
+    format!("`kvatlas store join --node {id}={address} --at NODE` {WITH_TLS}")
 }

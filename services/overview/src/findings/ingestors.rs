@@ -6,7 +6,7 @@ use std::sync::Arc;
 use common_server::finding::{Finding, FindingKind, Level};
 use indexer_ingest::IngestReport;
 
-use super::publisher_context::PublisherDiagnosticEvidence;
+use super::publisher_context::{PublisherDiagnosticEvidence, forget_if_gone};
 use crate::coverage::Departures;
 
 /// The kinds of an ingestor's findings that explain why a publisher is not trusted.
@@ -111,9 +111,7 @@ pub(super) fn diagnose(
                 subject: publisher.to_owned(),
                 seen: "no connection delivers its KV events any more".to_owned(),
                 expected: "a connection for as long as the engine runs".to_owned(),
-                fix: "if the engine is gone: kvatlas forget CLUSTER/ADDRESS, or wait for \
-                         ingest.forget_after"
-                    .to_owned(),
+                fix: format!("if {}", forget_if_gone()),
             });
         }
     }

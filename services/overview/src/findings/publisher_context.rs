@@ -72,6 +72,19 @@ impl PublisherDiagnosticEvidence<'_> {
     }
 }
 
+/// A scorer takes no removals, and the command asks one by default.
+pub(super) fn forget_command(endpoint: &str) -> String {
+    format!(
+        "`kvatlas forget {endpoint} --http URL` with the URL of an ingestor (port 7501) or a standalone"
+    )
+}
+
+/// It names no engine, so that the findings of a fleet are merged.
+pub(super) fn forget_if_gone() -> String {
+    let forget = forget_command("CLUSTER/ADDRESS");
+    format!("the engine is gone, run {forget}, or wait for ingest.forget_after")
+}
+
 pub(super) fn warning(
     kind: FindingKind,
     subject: &str,

@@ -6,7 +6,7 @@ use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
 
-use super::publisher_context::{PublisherDiagnosticEvidence, warning};
+use super::publisher_context::{PublisherDiagnosticEvidence, forget_if_gone, warning};
 use super::{renamed, trust};
 use crate::coverage::START_WITH_EVENTS;
 use crate::names::publisher_name;
@@ -175,7 +175,7 @@ fn lack_of_contact(
         &subject,
         &format!("silent for {silent_s} s"),
         "a connection to an ingestor",
-        "if the engine is gone: kvatlas forget CLUSTER/ADDRESS",
+        &format!("if {}", forget_if_gone()),
     ))
 }
 
@@ -199,10 +199,12 @@ fn unheard(
     let fix = if is_connected {
         "an ingestor is connected, but cannot confirm that the store is up to date. The engine may be \
          frozen or cut off, or the store too slow. An idle engine without a replay is confirmed only \
-         by its next event"
+         by its next event".to_owned()
     } else {
-        "check that an ingestor runs, has CPU time, and reaches the engine and the store. If the engine \
-         is gone: kvatlas forget CLUSTER/ADDRESS, or wait for ingest.forget_after"
+        format!(
+            "check that an ingestor runs, has CPU time, and reaches the engine and the store. If {}",
+            forget_if_gone()
+        )
     };
     let seen = format!(
         "trust suspect: no ingestor has had contact with it for {} s",
@@ -213,7 +215,7 @@ fn unheard(
         subject,
         &seen,
         "an ingestor that receives its KV events",
-        fix,
+        &fix,
     ))
 }
 

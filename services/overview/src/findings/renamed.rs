@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use common_server::finding::{Finding, FindingKind, some_names};
 use proto_api::v1::{EndpointInfo, TrustReason};
 
-use super::publisher_context::warning;
+use super::publisher_context::{forget_command, warning};
 
 /// Returns a finding for each earlier name. Removes the endpoints whose problems these findings explain.
 pub(super) fn extract(endpoints: &mut Vec<&EndpointInfo>) -> Vec<Finding> {
@@ -69,9 +69,9 @@ fn finding(old_name: &str, addresses: &[&str]) -> Finding {
         some_names(addresses)
     );
     let fix = format!(
-        "if the setting `cluster` was changed, remove each old entry at an ingestor, as in `kvatlas forget \
-         {old_name}/{}`. Or wait for ingest.forget_after. If this is another cluster, check its ingestors",
-        addresses[0]
+        "if the setting `cluster` was changed, remove each old entry, as in {}. Or wait for \
+         ingest.forget_after. If this is another cluster, check its ingestors",
+        forget_command(&format!("{old_name}/{}", addresses[0]))
     );
     warning(
         FindingKind::ClusterRenamed,

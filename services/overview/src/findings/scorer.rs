@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use common_server::finding::{Finding, FindingKind, Level};
+use indexer_store::WITH_TLS;
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
 
 /// A replica that is older than this is reported, even if it counts as live.
@@ -77,8 +78,8 @@ fn not_followed(subject: String, state: i32, age_ms: u64, problem: &str) -> Opti
         "Until then the scorer uses the index that it has"
     };
     let fix = format!(
-        "if the store is down, bring the store back (on Raft, kvatlas store status --at NODE shows its \
-         nodes). Otherwise check the scorer's network path and credentials. {more}"
+        "if the store is down, bring the store back. On Raft, `kvatlas store status --at NODE` {WITH_TLS} \
+         shows its nodes. Otherwise check the scorer's network path and credentials. {more}"
     );
 
     Some(Finding {

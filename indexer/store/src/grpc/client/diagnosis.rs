@@ -56,9 +56,11 @@ impl ConnectionWarningReporter {
             subject: format!("store leader {leader}"),
             seen: "the other nodes name it as their leader, but it does not answer this process's writes".to_owned(),
             expected: "a leader that ingestors and scorers can reach".to_owned(),
-            fix: "if kvatlas store status shows no fault, move the leadership with kvatlas store \
-                     transfer. Then check the MTU, the firewalls and the bandwidth on the way to that node"
-                .to_owned(),
+            fix: format!(
+                "move the leadership with `kvatlas store transfer --at {leader}` {WITH_TLS}, from a \
+                 host that reaches that node. Then check the MTU, the firewalls and the bandwidth on \
+                 the way to it"
+            ),
         }]);
 
         let showing = tokio::spawn(async move {

@@ -103,7 +103,7 @@ impl ScorerSampleSource {
         };
 
         // Other failures may pass, and are no reason to give up a connection that works.
-        if with_causes(&status).contains("invalid peer certificate") {
+        if error_text(&status).contains("invalid peer certificate") {
             return Err(explain(&status, scorer.is_encrypted));
         }
         Ok(())
@@ -160,10 +160,14 @@ impl SampleSource for ScorerSampleSource {
     }
 }
 
-fn explain(status: &Status, is_encrypted: bool) -> SampleFailure {
-    let seen = status
+fn error_text(status: &Status) -> String {
+    status
         .source()
-        .map_or_else(|| status.message().to_owned(), with_causes);
+        .map_or_else(|| status.message().to_owned(), with_causes)
+}
+
+fn explain(status: &Status, is_encrypted: bool) -> SampleFailure {
+    let seen = error_text(status);
 
     let advice = if matches!(
         status.code(),

@@ -26,19 +26,23 @@ fn unreachable_store_nodes_are_reported_until_they_return() {
     let names: Vec<_> = names.collect();
 
     cluster.nodes[2].process.kill();
-    let advice = format!("store remove 3 --at {}", cluster.nodes[0].address);
+
     wait_for("a node that is away", || {
         let found = examine();
-        let is_found = found.contains(&names[2]) && found.contains(&advice);
+        let is_found =
+            found.contains(&names[2]) && found.contains("same ID and an empty data directory");
         is_found.then_some(())
     });
     let logged = cluster.nodes[0].process.logged(&names[2]).to_string();
-    assert!(logged.contains("refused"), "{logged}");
+    assert!(
+        logged.contains("refused") && logged.contains("store_node_absent"),
+        "{logged}"
+    );
     let metrics = format!("{}/metrics", cluster.nodes[0].process.http());
     wait_for("one finding in the gauge", || {
         let (_, metrics) = get(&metrics);
-        metrics
-            .contains("\nkvatlas_process_findings 1\n")
+        let of_kind = "\nkvatlas_process_findings_by_kind{kind=\"store_node_absent\"} 1\n";
+        (metrics.contains("\nkvatlas_process_findings 1\n") && metrics.contains(of_kind))
             .then_some(())
     });
 
@@ -65,6 +69,9 @@ fn unreachable_store_nodes_are_reported_until_they_return() {
     wait_for("all nodes", || {
         let found = examine();
         (!found.contains("store node") && !found.contains(&command)).then_some(())
+    });
+    wait_for("no series of a resolved kind", || {
+        (!get(&metrics).1.contains("store_node_absent")).then_some(())
     });
 }
 
@@ -103,6 +110,14 @@ fn findings_name_engines_without_kv_events_and_unreachable_scorers() {
 
     let browser = Browser::open(&url);
     browser.shows("#verdict", "The index follows 1 of 3 engines");
+    browser.shows("#findings", &format!("{dead} · engine_down · expected:"));
+
+    // A scorer of 0.5.0 names no kind.
+    let of_0_5_0 = browser.run(
+        "return import('./trouble.js').then(({ article }) =>
+            article({ level: 'error', subject: 's', seen: 'a', expected: 'b', advice: 'c' }).textContent)",
+    );
+    assert_eq!(of_0_5_0, "erroras · expected: bFix: c");
 
     let mut second = engine(&[&ingestor], &mute, &[]);
     second.publish(1);

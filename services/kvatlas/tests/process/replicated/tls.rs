@@ -2,8 +2,9 @@
 
 use loadtest_testbed::blocking::{KillOnDrop, wait_for};
 use loadtest_testbed::{Certificates, Role};
+use serde_json::Value;
 
-use super::cluster::{Cluster, engine};
+use super::cluster::{Cluster, Node, engine};
 use crate::programs::{kvatlas, run, start, text};
 use crate::publisher::{recovered, settled};
 
@@ -35,6 +36,62 @@ fn client_certificate_grants_only_its_listed_right() {
     assert_eq!(code, Some(0), "{said}");
     let (code, said) = store(&["remove", "1"]);
     assert!(code == Some(2) && said.contains("administer"), "{said}");
+}
+
+#[test]
+fn shrunken_store_is_a_finding_until_the_command_of_its_fix_has_run() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificates = Certificates::make(folder.path()).expect("certificates");
+    let config = folder.path().join("kvatlas.yaml");
+    let tls = certificates.section(Certificates::NODE);
+    std::fs::write(&config, format!("store: {{tls: {tls}}}")).expect("written");
+    let cluster = Cluster::start(3, &[&tls_flag(&certificates, Certificates::NODE)]);
+    let [first, second, third] = &cluster.nodes[..] else {
+        unreachable!()
+    };
+
+    let findings = || {
+        let report: Value =
+            serde_json::from_str(&first.process.get("/v1/process").1).expect("JSON");
+        let mut findings = report["findings"].as_array().expect("a list").clone();
+        findings.retain(|finding| finding["kind"] != "store_slow_disk");
+        findings
+    };
+    let follow_fix = |kind: &str, node: &Node| {
+        let finding = wait_for(kind, || {
+            findings()
+                .into_iter()
+                .find(|finding| finding["kind"] == kind)
+        });
+        let fix = finding["advice"].as_str().expect("text");
+        assert!(fix.contains("add --config FILE"), "{fix}");
+
+        let command = fix.split('`').nth(1).expect("a command");
+        let command = command.replace("ID=HOST:PORT", &format!("{}={}", node.id, node.address));
+        let mut args = Vec::from_iter(command.split(' ').skip(1));
+        args.extend(["--config", config.to_str().expect("text")]);
+        let output = run(&args);
+        assert!(
+            output.status.success(),
+            "{command}: {}",
+            text(&output.stderr)
+        );
+    };
+
+    for id in ["3", "2"] {
+        let output = cluster.command(&first.address, &["remove", id]);
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+    follow_fix("store_node_unjoined", second);
+    follow_fix("store_two_voters", third);
+
+    wait_for("no finding", || findings().is_empty().then_some(()));
+    let status = cluster.status(&first.address);
+    assert_eq!(
+        status.to_string().matches(r#""voter":true"#).count(),
+        3,
+        "{status}"
+    );
 }
 
 #[test]
