@@ -48,10 +48,7 @@ pub use seam::{
 pub use settings::{
     EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings, host_and_port,
 };
-pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls};
+pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls, WITH_TLS};
 pub use watched_state::{
     FreshnessConfirmations, WatchedState, WatchedStateStats, register_state_metrics,
 };
-
-/// Follows a `kvatlas store` command in a finding's fix. Such a command needs the files of `store.tls`.
-pub const WITH_TLS: &str = "(with TLS, add --config FILE)";

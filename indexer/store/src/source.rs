@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 pub use redis::{RedisMode, RedisSource, RedisUrl};
 pub use tls::StoreTls;
 
+/// Follows a `kvatlas store` command in a message. Such a command needs the files of `store.tls`.
+pub const WITH_TLS: &str = "(with TLS, add --config FILE)";
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Backend {

@@ -211,7 +211,7 @@ pub(crate) fn missing_adapter(engine: &Engine) -> Option<Finding> {
         seen: format!("{} lacks the adapter {failure}", engine.endpoint.name),
         expected: "the adapter at every engine of its base model".to_owned(),
         fix: "check that the engine can read the adapter's path and allows loading at run time. To \
-                 replace other weights, run `kvatlas pool pause`, `unload-adapter`, `load-adapter`, \
+                 replace other weights, run `kvatlas pool pause`, `unload-adapter NAME`, `load-adapter NAME PATH`, \
                  `reset --offloaded` and `resume`"
             .to_owned(),
     })

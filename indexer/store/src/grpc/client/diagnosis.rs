@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use crate::source::WITH_TLS;
+
 /// Minimum time between two warnings.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
