@@ -200,7 +200,7 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
         } else {
             format!(
                 "start it again. If its disk or host is lost, start it with the same ID and an empty \
-                 data directory; see {GUIDE}#replace-a-disk-or-a-host"
+                 data directory. It needs store.peers for that; see {GUIDE}#replace-a-disk-or-a-host"
             )
         };
         found.push(Finding {
@@ -271,11 +271,9 @@ fn slow_disks(status: &ClusterStatus) -> impl Iterator<Item = Finding> {
 
 fn fix_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
     if is_empty(member) {
-        let node = format!("{}={}", member.node_id, member.address);
         return format!(
-            "it joins by itself if it has store.peers and the store has a leader; otherwise run {}, \
-             or see its log",
-            join_command(&node, status)
+            "it joins by itself if it has store.peers and the store has a leader; otherwise see \
+             its log, and {GUIDE}"
         );
     }
 

@@ -186,9 +186,7 @@ async fn ask<T>(
     }
 
     match last_error {
-        Some(error) => {
-            Err(error).context("no node answers; is --at right? With TLS, add --config FILE")
-        }
+        Some(error) => Err(error).context("no node answers; is --at right?"),
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
 }
