@@ -553,7 +553,7 @@ fn refused(refusal: Refusal) -> Refused {
     match refusal {
         Refusal::NoneReached => Refused::new(RefusedKind::NoEndpoint, "no engine can be reached"),
         Refusal::NoAnswer => {
-            let message = "the engine ended the request without a response";
+            let message = "the connection to the engine ended without a response";
             Refused::new(RefusedKind::EngineFailed, message)
         }
         Refusal::Silent(limit) => {

@@ -3,6 +3,7 @@
 //! hyper's dispatcher is polled here and not in a task of its own. Dropping the
 //! connection closes it, so that an engine stops computing when its client leaves.
 
+use std::error::Error;
 use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
@@ -30,6 +31,12 @@ pub(crate) enum EngineError {
     Connect(#[source] io::Error),
     #[error("the connection ended before the response")]
     Ended(#[source] hyper::Error),
+    /// TCP's user timeout has ended it.
+    #[error(
+        "the connection is dead, or the engine has stopped reading the request; \
+         if the engine is only busy, raise epp.response_patience"
+    )]
+    Dead(#[source] hyper::Error),
     #[error("the response is not HTTP")]
     Malformed(#[source] hyper::Error),
     #[error("the response broke off")]
@@ -48,6 +55,11 @@ pub(crate) enum EngineError {
     KeyRevoked,
     #[error(transparent)]
     TooLongToJoin(#[from] TooLongToJoin),
+}
+
+fn is_user_timeout(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    cause.is_some_and(|cause: &io::Error| cause.kind() == io::ErrorKind::TimedOut)
 }
 
 pub(crate) struct EngineConnection {
@@ -104,6 +116,7 @@ impl EngineConnection {
                 Ok(response)
             }
             Ok(Err(error)) if error.is_parse() => Err(EngineError::Malformed(error)),
+            Ok(Err(error)) if is_user_timeout(&error) => Err(EngineError::Dead(error)),
             Ok(Err(error)) => Err(EngineError::Ended(error)),
             Err(error) => Err(error),
         }

@@ -158,7 +158,7 @@ impl Upstreams {
 }
 
 impl Upstream {
-    /// Sends a request, and repeats it once if the engine was closing the idle connection.
+    /// Sends a request, and repeats it once if the idle connection was closing or dead.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
@@ -166,8 +166,10 @@ impl Upstream {
     ) -> Result<EngineAnswer, EngineError> {
         // A connection that ends later than the connect timeout has delivered the request.
         let sent_at = Instant::now();
-        let was_closing = |error: &EngineError| {
-            matches!(error, EngineError::Ended(_)) && sent_at.elapsed() < settings.connect_timeout
+        let was_unusable = |error: &EngineError| match error {
+            EngineError::Ended(_) => sent_at.elapsed() < settings.connect_timeout,
+            EngineError::Dead(_) => true,
+            _ => false,
         };
 
         // The request may be what has ended the engine's process, so its first error counts.
@@ -178,7 +180,7 @@ impl Upstream {
         };
 
         let send = |connection| self.send_on(connection, request(), settings);
-        send_or_reconnect(self.idle_connection(), send, was_closing, connect).await
+        send_or_reconnect(self.idle_connection(), send, was_unusable, connect).await
     }
 
     /// For a request that must be sent neither twice nor late.
@@ -242,5 +244,66 @@ impl Upstream {
         if connection.is_reusable() {
             self.idle.keep(connection);
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use router_discovery::{PoolEndpoint, PoolView};
+    use router_monitor::{Engines, MonitorSettings};
+    use socket2::SockRef;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::watch;
+    use tokio_util::either::Either;
+
+    use super::*;
+
+    /// More than the buffers of both sockets take.
+    const BODY_BYTES: usize = 32 << 20;
+
+    /// The system gives the idle connection up after 0.2 s without an acknowledgement.
+    async fn upstream_with_idle_connection(listener: &TcpListener) -> Arc<Upstream> {
+        let address = listener.local_addr().unwrap();
+        let pool = PoolView {
+            synced: true,
+            endpoints: vec![Arc::new(PoolEndpoint::new("engine".to_owned(), address))],
+            ..PoolView::default()
+        };
+        let engines = Engines::new(MonitorSettings::default(), watch::channel(pool.into()).1);
+        let upstream = Upstreams::default().of(engines.unwrap().current().all().next().unwrap());
+
+        let socket = TcpStream::connect(address).await.unwrap();
+        let user_timeout = Some(Duration::from_millis(200));
+        SockRef::from(&socket)
+            .set_tcp_user_timeout(user_timeout)
+            .unwrap();
+        let connection = EngineConnection::over(Either::Left(Either::Left(socket))).await;
+        upstream.idle.keep(Box::new(connection.unwrap()));
+        upstream
+    }
+
+    #[tokio::test]
+    async fn request_on_a_dead_idle_connection_is_repeated_on_a_new_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream = upstream_with_idle_connection(&listener).await;
+        let _never_read = listener.accept().await.unwrap();
+        tokio::spawn(async move {
+            let (mut second, _) = listener.accept().await.unwrap();
+            second.read_exact(&mut vec![0; BODY_BYTES]).await.unwrap();
+            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+            second.write_all(answer).await.unwrap();
+            std::future::pending::<()>().await;
+        });
+
+        // A connection that ends within this time would count as closing.
+        let settings = GatewaySettings {
+            connect_timeout: Duration::from_millis(200),
+            ..GatewaySettings::default()
+        };
+        let request = || Request::new(Full::from(vec![0; BODY_BYTES]));
+        let answer = upstream.send(request, &settings).await.unwrap();
+
+        assert_eq!(answer.status, 200);
     }
 }
