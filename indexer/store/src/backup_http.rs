@@ -2,7 +2,7 @@
 //! with the index of the process that it replaces.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use axum::Router;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use crate::disk::{Backup, OpenError, copy};
+use crate::disk::{Backup, OpenError, copy, io_error};
 
 /// Pieces of a backup that are buffered ahead of the client, about a megabyte each.
 const PIECES_AHEAD: usize = 4;
@@ -57,7 +57,7 @@ fn backup_response(backup: Backup) -> Response {
 /// starts with it. A first process has no predecessor, so a failed download is only logged.
 ///
 /// # Errors
-/// If the directory cannot be locked or listed.
+/// If the directory cannot be locked, listed or written. A later start can still copy the index.
 pub fn copy_index<'a>(
     predecessor: &'a ProcessHttpClient,
     directory: &'a Path,
@@ -77,10 +77,7 @@ pub fn copy_index<'a>(
                      other one with --private"
                 );
             }
-            Err(error @ DownloadError::Write(..)) => {
-                let error = with_causes(&error);
-                tracing::warn!(error, "the index of store.copy_from cannot be saved");
-            }
+            Err(DownloadError::Write(error)) => return Err(error),
             Err(error) => {
                 let error = with_causes(&error);
                 tracing::info!(error, "no index at store.copy_from; starting with none");
@@ -96,8 +93,8 @@ enum DownloadError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Silent(#[from] Elapsed),
-    #[error("cannot write {}", .0.display())]
-    Write(PathBuf, #[source] io::Error),
+    #[error(transparent)]
+    Write(OpenError),
     #[error(transparent)]
     Body(#[from] axum::Error),
 }
@@ -109,7 +106,11 @@ async fn download(predecessor: &ProcessHttpClient, path: &Path) -> Result<(), Do
     };
     let response = timeout(SILENCE_TIMEOUT, request).await??;
 
-    let unwritable = |error| DownloadError::Write(path.to_owned(), error);
+    let unwritable = |error| {
+        DownloadError::Write(io_error("save the index of store.copy_from to", path)(
+            error,
+        ))
+    };
     let mut file = tokio::fs::File::create(path).await.map_err(unwritable)?;
     let mut pieces = response.into_body().into_data_stream();
     while let Some(piece) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await?? {

@@ -88,7 +88,10 @@ pub enum OpenError {
 }
 
 /// Adds the action and the path to an I/O error.
-fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> OpenError {
+pub(crate) fn io_error(
+    action: &'static str,
+    path: impl Into<PathBuf>,
+) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.into();
     move |source| OpenError::Io {
         action,
@@ -287,7 +290,7 @@ fn read(
         if read.torn {
             tracing::warn!(
                 file = %path.display(), offset = read.length,
-                "the last group was not completely written and never acknowledged; cutting it off"
+                "the journal ends within a group, as after a crash during a write; cutting that group off"
             );
         }
         last = Some((base, path, read));
@@ -307,6 +310,14 @@ fn initialise(
     if files::is_raft_node(directory)? {
         let path = directory.to_owned();
         return Err(OpenError::RaftNode { path });
+    }
+
+    if let Some(path) = files::first_with_content(directory)? {
+        tracing::warn!(
+            path = %path.display(),
+            "this is no backup, so the store starts empty; to restore one, stop the process, \
+             and leave only the uncompressed backup in the directory"
+        );
     }
 
     let watched = WatchedState::fresh(settings.clone());

@@ -22,6 +22,7 @@ use proto_model::Rules;
 
 use super::error::{OpenError, io_error};
 use super::record::{CHECK, checked, checksum, record};
+use super::sled_database::DATABASE;
 use crate::types::NodeId;
 
 /// The newest format, which a directory gets when the newest rules come into force.
@@ -132,9 +133,13 @@ impl MarkerFile {
         read.map_err(io_error("read", &self.path))?;
 
         if !bytes.starts_with(MAGIC) {
+            let directory = self.path.parent().unwrap_or(&self.path);
+            if directory.join(DATABASE).is_dir() {
+                return Err(self.damaged("it does not begin as a marker does".to_owned()));
+            }
             return Err(OpenError::Foreign {
-                path: self.path.clone(),
-                found: "it does not begin as a marker does".to_owned(),
+                path: directory.to_owned(),
+                found: format!("its file {NAME} is another program's"),
             });
         }
 

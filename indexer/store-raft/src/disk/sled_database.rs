@@ -117,7 +117,7 @@ impl SledDatabase {
                     waited: settings.lock_wait,
                 });
             }
-            Err(error) => return Err(error.at("open", &folder, marker.node())),
+            Err(error) => return Err(error.at("open the files in", &folder, marker.node())),
         };
 
         let path = folder.join("db");
@@ -243,10 +243,13 @@ impl Database for SledDatabase {
     }
 
     fn write_file(&self, generation: u64, parts: FileParts<'_>) -> io::Result<u64> {
-        fs::create_dir_all(self.directory.join(SNAPSHOTS))?;
-        sync_directory(&self.directory).map_err(io::Error::other)?;
+        let path = snapshot_path(&self.directory, generation);
+        let with_path =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
 
-        snapshot_file::write_durably(&snapshot_path(&self.directory, generation), parts)
+        fs::create_dir_all(self.directory.join(SNAPSHOTS)).map_err(with_path)?;
+        sync_directory(&self.directory).map_err(io::Error::other)?;
+        snapshot_file::write_durably(&path, parts).map_err(with_path)
     }
 
     fn open_file(&self, generation: u64) -> io::Result<(Box<dyn Read>, u64)> {

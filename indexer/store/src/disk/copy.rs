@@ -30,12 +30,7 @@ pub(crate) fn lock_if_empty(directory: &Path) -> Result<Option<DirectoryLock>, O
 }
 
 fn is_empty(directory: &Path) -> Result<bool, OpenError> {
-    let holds_nothing = |path: &PathBuf| {
-        files::is_unfinished(path)
-            || files::may_be_old_download(path)
-            || [files::LOCK, "lost+found"].contains(&files::file_name(path))
-    };
-    Ok(files::paths(directory)?.iter().all(holds_nothing))
+    Ok(files::first_with_content(directory)?.is_none())
 }
 
 /// Loads the copy and makes it the directory's snapshot; `None` if there is no usable copy.

@@ -8,7 +8,7 @@ use proto_model::Revision;
 
 use super::{OpenError, io_error};
 
-pub(super) const LOCK: &str = "LOCK";
+const LOCK: &str = "LOCK";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileKind {
@@ -96,6 +96,18 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
 pub(super) fn may_be_old_download(path: &Path) -> bool {
     let random = file_name(path).strip_prefix(".tmp").unwrap_or_default();
     random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+/// Any entry of the directory that could be data. Locks and unfinished files are none.
+pub(super) fn first_with_content(directory: &Path) -> Result<Option<PathBuf>, OpenError> {
+    let holds_nothing = |path: &Path| {
+        is_unfinished(path)
+            || may_be_old_download(path)
+            || [LOCK, "lost+found"].contains(&file_name(path))
+    };
+    Ok(paths(directory)?
+        .into_iter()
+        .find(|path| !holds_nothing(path)))
 }
 
 pub(super) fn remove_unfinished(directory: &Path) -> Result<(), OpenError> {

@@ -136,7 +136,6 @@ impl Subject {
     /// Returns how many of the faults have struck. A later start may have fewer operations.
     pub(super) async fn trial(&mut self, faults: &[DiskFault]) -> Result<usize> {
         self.reset()?;
-        let mut expected = self.blocks;
         let mut is_recovered = self.recovery.is_none();
         let mut struck = 0;
 
@@ -144,8 +143,7 @@ impl Subject {
             let outcome = self.attempt(Some(fault)).await?;
             struck += usize::from(self.directory.has_struck());
             match outcome {
-                Outcome::Ready { blocks: 0 } if self.has_given_up_copy()? => expected = 0,
-                Outcome::Ready { blocks } => self.ensure_complete(blocks, expected)?,
+                Outcome::Ready { blocks } => self.ensure_complete(blocks)?,
                 Outcome::Recovered => {
                     is_recovered = true;
                     break;
@@ -162,7 +160,7 @@ impl Subject {
         let Outcome::Ready { blocks } = self.await_server(None).await? else {
             bail!("it does not start again{}", self.server.log_end());
         };
-        self.ensure_complete(blocks, expected)?;
+        self.ensure_complete(blocks)?;
 
         let log = self.faulty_process().log().text()?;
         let is_false = |line: &&str| FALSE_ADVICE.iter().any(|words| line.contains(words));
@@ -172,13 +170,8 @@ impl Subject {
         Ok(struck)
     }
 
-    /// A process starts without its predecessor's index if it cannot save that, and says so.
-    fn has_given_up_copy(&self) -> Result<bool> {
-        let log = self.server.log().text()?;
-        Ok(log.contains("store.copy_from cannot be saved"))
-    }
-
-    fn ensure_complete(&self, blocks: u64, expected: u64) -> Result<()> {
+    fn ensure_complete(&self, blocks: u64) -> Result<()> {
+        let expected = self.blocks;
         ensure!(
             blocks >= expected,
             "it is ready with {blocks} of {expected} blocks{}",

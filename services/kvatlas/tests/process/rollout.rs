@@ -47,6 +47,18 @@ fn copy_from_warns_when_the_predecessor_denies_access() {
 }
 
 #[test]
+fn store_that_starts_empty_names_a_file_that_is_no_backup() {
+    let folder = tempfile::tempdir().expect("a folder");
+    fs::write(folder.path().join("backup.kva.gz"), [0x1f, 0x8b]).expect("written");
+
+    let data = folder.path().to_str().expect("UTF-8");
+    let standalone = start(Role::Standalone, &["--data", data]);
+
+    let warning = standalone.logged("this is no backup").to_string();
+    assert!(warning.contains("backup.kva.gz"), "{warning}");
+}
+
+#[test]
 fn gateway_without_engines_is_ready_but_unhealthy_and_reports_zero_pods() {
     let gateway = start(Role::Gateway, &["--endpoint", "announced"]);
     gateway.ready();

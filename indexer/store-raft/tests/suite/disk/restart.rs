@@ -150,9 +150,17 @@ fn open_refuses_locked_foreign_or_other_nodes_directory() {
     );
 
     std::fs::write(foreign.path().join("marker"), "made by something else").expect("written");
-    let refused = NodeDisk::open(foreign.path(), options, NODE);
+    let refused = NodeDisk::open(foreign.path(), options.clone(), NODE);
     assert!(
         matches!(refused, Err(OpenError::Foreign { .. })),
+        "{refused:?}"
+    );
+
+    // Beside a database, the marker is the node's own.
+    std::fs::create_dir(foreign.path().join("sled")).expect("created");
+    let refused = NodeDisk::open(foreign.path(), options, NODE);
+    assert!(
+        matches!(refused, Err(OpenError::Damaged { .. })),
         "{refused:?}"
     );
 }
