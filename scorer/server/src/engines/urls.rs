@@ -1,27 +1,43 @@
 //! The URLs by which another router knows the engines.
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use proto_api::host_and_port;
 
 use super::described::{DescribedEngines, PoolMembership};
 
-/// The URLs that pools list, by `ip:port`.
+/// The URLs that pools list, by `ip:port`. `None` for an engine that shares its URL with others.
 #[derive(Debug, Default)]
-pub(crate) struct EngineUrls(HashMap<String, String>);
+pub(crate) struct EngineUrls(HashMap<String, Option<String>>);
 
 impl EngineUrls {
+    /// Untrusted pools count too, because nothing is sent to these URLs. They cannot take a URL or an
+    /// address from a trusted pool, and a former engine leaves its URL to its successor.
     pub(super) fn new(engines: &DescribedEngines) -> Self {
-        let mut addresses_by_url = HashMap::<_, Vec<_>>::new();
-        for engine in engines.with(PoolMembership::Trusted) {
-            let addresses = addresses_by_url.entry(&engine.location.url).or_default();
-            addresses.push(engine.location.address);
-        }
+        use PoolMembership::{Former, Trusted, Untrusted};
 
-        // A host name with several addresses identifies no engine.
         let mut urls = HashMap::new();
-        for (url, addresses) in addresses_by_url {
-            if let [address] = addresses[..] {
-                urls.insert(address.to_string(), url.to_string());
+        let mut taken = HashSet::new();
+        for membership in [Trusted, Untrusted, Former] {
+            let mut addresses_by_url = HashMap::<_, Vec<_>>::new();
+            for engine in engines.with(membership) {
+                let addresses = addresses_by_url.entry(&engine.location.url).or_default();
+                addresses.push(engine.location.address.to_string());
+            }
+
+            // A host name with several addresses identifies no engine.
+            let mut sharing = Vec::new();
+            for (url, addresses) in addresses_by_url {
+                if taken.insert(url)
+                    && let [address] = &addresses[..]
+                {
+                    urls.entry(address.clone())
+                        .or_insert_with(|| Some(url.to_string()));
+                } else {
+                    sharing.extend(addresses);
+                }
+            }
+            for address in sharing {
+                urls.entry(address).or_insert(None);
             }
         }
         Self(urls)
@@ -35,7 +51,7 @@ impl EngineUrls {
             (host, None) => format!("{host}:{default_port}"),
         };
 
-        let listed = self.0.get(&address).cloned();
+        let listed = self.0.get(&address).cloned().flatten();
         listed.unwrap_or_else(|| format!("http://{address}"))
     }
 }

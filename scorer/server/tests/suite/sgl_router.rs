@@ -154,32 +154,68 @@ async fn sgl_router_gets_one_match_for_each_rank_the_longest_first() {
     assert_eq!(found, ["http://a:1 4", "http://a:1 2", "http://a:2 2"]);
 }
 
+fn engine_at(address: &str, url: &str) -> Arc<EngineDescription> {
+    Arc::new(EngineDescription {
+        name: address.to_owned(),
+        location: EngineLocation {
+            url: BaseUrl::of_uri(&url.parse().unwrap()).unwrap(),
+            ..EngineLocation::of(address.parse().unwrap())
+        },
+        revision: Default::default(),
+        models: None,
+        ranks: Vec::new(),
+        nodes: Vec::new(),
+        cache_size: Default::default(),
+        event_sources: None,
+        run: 0,
+        only_decodes: false,
+    })
+}
+
+#[tokio::test]
+async fn sgl_router_gets_the_urls_of_every_pool_and_trusted_pools_win() {
+    let world = sglang_world().await;
+    for host in 1..=6 {
+        let address = format!("127.0.0.{host}:1");
+        store(&world, &address, &pages("m", None, 4), &HASHES).await;
+    }
+    let engines = world.scorer.engines();
+
+    let former = vec![
+        engine_at("127.0.0.5:1", "http://former:1"),
+        engine_at("127.0.0.6:1", "http://moved:1"),
+    ];
+    engines.describe_remote(Vec::new(), former);
+    let trusted = vec![
+        engine_at("127.0.0.1:1", "http://trusted:1"),
+        engine_at("127.0.0.2:1", "http://127.0.0.2:1"),
+    ];
+    let untrusted = vec![
+        engine_at("127.0.0.2:1", "http://renamed:1"),
+        engine_at("127.0.0.3:1", "http://trusted:1"),
+        engine_at("127.0.0.4:1", "http://moved:1"),
+    ];
+    engines.describe_remote(trusted, untrusted);
+
+    let expected = [
+        "http://trusted:1 4",
+        "http://127.0.0.2:1 4",
+        "http://127.0.0.3:1 4",
+        "http://moved:1 4",
+        "http://former:1 4",
+        "http://127.0.0.6:1 4",
+    ];
+    assert_eq!(matches(&serve(&world).await, 0).await.unwrap(), expected);
+}
+
 #[tokio::test]
 async fn sgl_router_gets_the_url_that_a_pool_lists_for_one_engine() {
     let world = sglang_world().await;
-    let described = [
-        ("127.0.0.1:1", "https://own:1"),
-        ("127.0.0.2:1", "http://shared:1"),
-        ("127.0.0.3:1", "http://shared:1"),
-    ];
-    let described = described.map(|(address, url)| {
-        Arc::new(EngineDescription {
-            name: address.to_owned(),
-            location: EngineLocation {
-                url: BaseUrl::of_uri(&url.parse().unwrap()).unwrap(),
-                ..EngineLocation::of(address.parse().unwrap())
-            },
-            revision: Default::default(),
-            models: None,
-            ranks: Vec::new(),
-            nodes: Vec::new(),
-            cache_size: Default::default(),
-            event_sources: None,
-            run: 0,
-            only_decodes: false,
-        })
-    });
-    world.scorer.engines().describe(&described);
+    world.scorer.engines().describe(&[
+        engine_at("127.0.0.1:1", "https://own:1"),
+        engine_at("127.0.0.2:1", "http://shared:1"),
+        engine_at("127.0.0.3:1", "http://shared:1"),
+    ]);
     for address in ["127.0.0.1:1", "127.0.0.2:1", "127.0.0.4", "::1"] {
         store(&world, address, &pages("m", None, 4), &HASHES).await;
     }
