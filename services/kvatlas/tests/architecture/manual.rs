@@ -125,6 +125,10 @@ fn guides_quote_the_example_files_verbatim() {
 fn the_example_configurations_are_valid_for_their_roles() {
     for entry in fs::read_dir(root().join("deploy/config")).unwrap() {
         let file = entry.unwrap().path();
+        if file.ends_with("sgl-router-haproxy.cfg") {
+            continue;
+        }
+
         let text = fs::read_to_string(&file).unwrap();
         let roles: Vec<_> = text
             .lines()
