@@ -1,6 +1,7 @@
 //! The HTTP and gRPC clients of the commands that query a running process.
 
 use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -17,7 +18,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 use crate::addresses::{first_listening, is_listening, scorer_url, url_with_port};
@@ -51,6 +52,16 @@ impl Interceptor for BearerTokenInterceptor {
                 .insert("authorization", token.clone());
         }
         Ok(request)
+    }
+}
+
+/// A scorer's message for a client that it does not know.
+#[derive(Debug)]
+struct Unauthenticated(String);
+
+impl fmt::Display for Unauthenticated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Unauthenticated: {}", self.0)
     }
 }
 
@@ -152,7 +163,7 @@ impl ConnectionArgs {
     ) -> Result<(u16, String)> {
         let _progress = ProgressLine::of(format!("asking {url}"));
         let authorization = self.bearer()?;
-        let (status, text) = self
+        let (status, mut text) = self
             .exchange(timeout, authorization, method, url, body)
             .await
             .map_err(|error| not_reached(url, &format!("{error:#}"), "is --http right?"))?;
@@ -161,7 +172,10 @@ impl ConnectionArgs {
             && let Ok(failure) = serde_json::from_str::<serde_json::Value>(&text)
             && let Some(message) = failure["error"].as_str()
         {
-            return Ok((status, message.to_owned()));
+            text = message.to_owned();
+        }
+        if status == 401 {
+            text = self.with_token_source(&text);
         }
         Ok((status, text))
     }
@@ -264,6 +278,33 @@ impl ConnectionArgs {
         Ok(Some(format!("Bearer {token}")))
     }
 
+    /// Adds the token's file to a scorer's refusal of this client. Other errors stay as they are.
+    pub(crate) fn explain_refusal(&self, error: anyhow::Error) -> anyhow::Error {
+        match error.downcast_ref::<Unauthenticated>() {
+            Some(refusal) => anyhow!(self.with_token_source(&refusal.to_string())),
+            None => error,
+        }
+    }
+
+    fn with_token_source(&self, refusal: &str) -> String {
+        let refusal = refusal.trim();
+        let (Some(path), Ok(Some(bearer))) = (&self.token_file, self.bearer()) else {
+            return format!("{refusal}. No token was sent: --token-file names its file");
+        };
+
+        let path = path.display();
+        let token = bearer.strip_prefix("Bearer ").unwrap_or_default();
+        if token.is_empty() {
+            format!("{refusal}. The token file {path} is empty")
+        } else if token.contains(['"', '\'', ' ']) {
+            format!(
+                "{refusal}. The token file {path} has quotes or several words: write only the token"
+            )
+        } else {
+            format!("{refusal}. The token is from {path}")
+        }
+    }
+
     /// The certificates of `--ca`, in PEM.
     fn authority(&self) -> Result<Option<Vec<u8>>> {
         let Some(path) = &self.ca else {
@@ -337,6 +378,10 @@ pub fn list_endpoints<'a>(
 
 /// Converts the status of a gRPC call to `url` to an error for the terminal.
 pub fn status_error(status: &Status, url: &str) -> anyhow::Error {
+    if status.code() == Code::Unauthenticated {
+        return anyhow::Error::msg(Unauthenticated(status.message().to_owned()));
+    }
+
     // Only the transport's own failures have a source.
     let message = match status.source() {
         Some(source) => TLS_SETTINGS.explain(&with_causes(source), url.starts_with("https://")),

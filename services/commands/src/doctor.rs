@@ -50,7 +50,9 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
         let connection = args.ask.connect(&scorer_url).await?;
 
         let _progress = ProgressLine::of(format!("comparing tokens with {url}"));
-        let found = engine::compare(engine, args.model.as_deref(), connection, &scorer_url).await?;
+        let found = engine::compare(engine, args.model.as_deref(), connection, &scorer_url)
+            .await
+            .map_err(|error| args.ask.explain_refusal(error))?;
         answer.findings.extend(found);
     }
 
@@ -151,7 +153,9 @@ async fn fetch_index(ask: &ConnectionArgs) -> Result<(Vec<EndpointInfo>, StatsRe
     let mut index = index_client(ask.connect(&url).await?);
 
     let _progress = ProgressLine::of("reading the lists of endpoints and models");
-    let endpoints = list_endpoints(&mut index, &url).await?;
+    let endpoints = list_endpoints(&mut index, &url)
+        .await
+        .map_err(|error| ask.explain_refusal(error))?;
     let stats = index
         .stats(StatsRequest {})
         .await

@@ -18,7 +18,9 @@ pub(crate) async fn run(args: ConnectionArgs) -> Result<()> {
     let connection = args.connect(&server).await?;
 
     let progress = ProgressLine::of("reading the list");
-    let endpoints = list_endpoints(&mut index_client(connection), &server).await?;
+    let endpoints = list_endpoints(&mut index_client(connection), &server)
+        .await
+        .map_err(|error| args.explain_refusal(error))?;
     drop(progress);
 
     if args.json {

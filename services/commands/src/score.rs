@@ -31,7 +31,7 @@ pub(crate) async fn run(args: ScoreArgs) -> Result<()> {
     let answer = scorer_client(connection)
         .score(request)
         .await
-        .map_err(|status| status_error(&status, server))?
+        .map_err(|status| args.ask.explain_refusal(status_error(&status, server)))?
         .into_inner();
     drop(progress);
 

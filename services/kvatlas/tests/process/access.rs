@@ -82,6 +82,14 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
     let (code, said) = command(&list, &file("unknown", "unknown"));
     assert!(code == Some(2) && said.contains("access.clients"), "{said}");
 
+    for name in [&list[..], &["doctor", "--http", &standalone.http()]] {
+        for (content, cause) in [("", "is empty"), ("\"unknown\"", "has quotes")] {
+            let path = file("mistyped", content);
+            let (_, said) = command(name, &path);
+            assert!(said.contains(&format!("{path} {cause}")), "{said}");
+        }
+    }
+
     let forget = [
         "forget",
         "default/10.9.9.9:8000",
