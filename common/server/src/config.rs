@@ -8,6 +8,7 @@
 
 mod address;
 pub mod host_port;
+mod joined_entries;
 mod key_path;
 mod lines;
 mod read;

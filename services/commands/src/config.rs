@@ -82,7 +82,9 @@ fn errors_as_json(error: &Error) -> Vec<Value> {
 async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Result<Vec<String>> {
     let config = services_config::load(source, Vec::new(), role)?;
 
-    let mut notes = config.notes(Cli::variables()).await;
+    let warnings = config.warnings.iter();
+    let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {warning}")));
+    notes.extend(config.notes(Cli::variables()).await);
     check_endpoint_count(&config.epp, no_files)?;
     if !no_files {
         check_files(&config, role, &mut notes).await?;

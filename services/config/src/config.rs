@@ -8,7 +8,9 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use common_server::config::{HumanDuration, ListenAddress, Sources, ValidationErrors};
+use common_server::config::{
+    HumanDuration, ListenAddress, Sources, ValidationError, ValidationErrors,
+};
 use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
 use indexer_store::{Backend, StoreTls};
@@ -23,6 +25,7 @@ use crate::models::{self, HubSection, ModelSection};
 use crate::paths::PATH_SETTINGS;
 use crate::role::Role;
 use crate::store::StoreSection;
+use crate::warnings;
 
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default, Args)]
@@ -49,7 +52,11 @@ pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>)
     let sources = Sources::new(args.config.as_deref(), overrides)
         .with_path_settings(PATH_SETTINGS)
         .with_process_environment();
-    let mut config = sources.load(|config: &Config, errors| config.check(role, errors))?;
+    let (mut config, warnings) = sources.load(|config: &Config, errors| {
+        config.check(role, errors);
+        warnings::check(config, role, errors);
+    })?;
+    config.warnings = warnings;
 
     // A private process takes events from other machines only at sockets that are named.
     for bind in &mut config.ingest.bind {
@@ -79,6 +86,9 @@ pub struct Config {
     pub gateway: GatewaySettings,
     pub models: Vec<ModelSection>,
     pub hub: HubSection,
+    /// The mistakes that [`load`] has found and accepted.
+    #[serde(skip)]
+    pub warnings: Vec<ValidationError>,
 }
 
 impl Default for Config {
@@ -96,6 +106,7 @@ impl Default for Config {
             gateway: GatewaySettings::default(),
             models: Vec::new(),
             hub: HubSection::default(),
+            warnings: Vec::new(),
         }
     }
 }
@@ -160,8 +171,11 @@ impl Config {
         errors.below("access", |errors| self.access.check(errors));
         let is_plaintext_node = role == Some(Role::Store) && self.store.tls == StoreTls::default();
         if is_plaintext_node && self.access.clients.is_some() {
-            let want = "store.tls too: a node knows its callers by their certificates";
-            errors.push("access.clients", "set, without store.tls", want);
+            errors.push(
+                "access.clients",
+                "set, without store.tls",
+                warnings::STORE_TLS_TOO,
+            );
         }
 
         let ingests = role.is_none_or(Role::ingests);

@@ -8,6 +8,7 @@ mod paths;
 mod reload;
 mod role;
 mod store;
+mod warnings;
 mod wiring;
 
 pub use access::AccessSection;

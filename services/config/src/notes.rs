@@ -20,6 +20,11 @@ impl Config {
             notes.extend(empty_variables());
             notes.extend(uninherited_store_settings(self));
 
+            if self.store.peers.len() == 2 {
+                let note =
+                    "store.peers has two nodes, so the loss of either stops the store; list three";
+                notes.push(note.to_owned());
+            }
             if let Some(file) = &self.access.clients {
                 notes.extend(check_clients(file).await.unwrap_or_default());
             }

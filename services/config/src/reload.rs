@@ -212,6 +212,7 @@ impl Reloader {
         let readers = SettingsConsumer::all_of(self.file.role, &self.started);
         let mut running = self.running.clone();
         rules::take_reloadable(&mut running, &edited, &self.started, readers);
+        running.warnings.clone_from(&edited.warnings);
 
         let mut for_roles = running.clone();
         if let Some(policy) = &self.policy {
@@ -342,5 +343,6 @@ fn read(path: &Path) -> FileText {
 fn without_overrides(path: &Path) -> Option<Config> {
     Sources::new(Some(path), Vec::new())
         .load(|_: &Config, _| {})
+        .map(|(config, _warnings)| config)
         .ok()
 }

@@ -7,12 +7,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_yaml_ng::{Mapping, Value};
 
+use super::joined_entries;
 use super::key_path::{KeyPath, MAX_DEPTH};
 use super::lines::{line_of, nearest_line_of};
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
-use super::validation::{NO_BREAK_SPACE, Origin, ValidationErrors};
+use super::validation::{NO_BREAK_SPACE, Origin, ValidationError, ValidationErrors};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -99,14 +100,14 @@ impl Sources {
     }
 
     /// Reads the configuration, then calls `check` to validate the relations between settings.
-    /// `check` also runs after errors, with defaults in place of the wrong values.
+    /// `check` also runs after errors, with defaults in place of the wrong values. Returns the warnings too.
     ///
     /// # Errors
     /// All errors, each with the origin of its setting.
     pub fn load<T: DeserializeOwned + Serialize + Default>(
         &self,
         check: impl FnOnce(&T, &mut ValidationErrors),
-    ) -> Result<T, ValidationErrors> {
+    ) -> Result<(T, Vec<ValidationError>), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
 
@@ -140,6 +141,14 @@ impl Sources {
             check(settings, &mut errors);
         }
 
+        for entry in joined_entries::find(&tree) {
+            if errors.is_empty() {
+                errors.warnings.push(entry);
+            } else {
+                errors.add_cause(entry);
+            }
+        }
+
         errors.locate(|path| {
             let path: KeyPath = path.parse().ok()?;
             match path.with_ancestors().find_map(|above| applied.get(&above)) {
@@ -148,8 +157,9 @@ impl Sources {
             }
         });
 
+        let warnings = std::mem::take(&mut errors.warnings);
         match settings {
-            Some(settings) => errors.into_result().map(|()| settings),
+            Some(settings) => errors.into_result().map(|()| (settings, warnings)),
             None => Err(errors.sorted()),
         }
     }

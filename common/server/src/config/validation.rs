@@ -39,6 +39,8 @@ pub struct ValidationError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ValidationErrors {
     list: Vec<ValidationError>,
+    /// The mistakes that do not prevent a start.
+    pub(super) warnings: Vec<ValidationError>,
 }
 
 impl ValidationErrors {
@@ -56,6 +58,16 @@ impl ValidationErrors {
     ) {
         self.list.push(ValidationError {
             path: path.into(),
+            saw: saw.to_string(),
+            want: want.to_string(),
+            origin: None,
+        });
+    }
+
+    /// Records a mistake that released versions start with, and that therefore is no error.
+    pub fn warn(&mut self, path: &str, saw: impl fmt::Display, want: impl fmt::Display) {
+        self.warnings.push(ValidationError {
+            path: path.to_owned(),
             saw: saw.to_string(),
             want: want.to_string(),
             origin: None,
@@ -92,10 +104,11 @@ impl ValidationErrors {
         section: impl fmt::Display,
         check: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        let count_before = self.list.len();
+        let (errors_before, warnings_before) = (self.list.len(), self.warnings.len());
         let checked = check(self);
 
-        for ValidationError { path, .. } in &mut self.list[count_before..] {
+        let errors = self.list[errors_before..].iter_mut();
+        for ValidationError { path, .. } in errors.chain(&mut self.warnings[warnings_before..]) {
             *path = match path.as_str() {
                 "" => section.to_string(),
                 key => format!("{section}.{key}"),
@@ -131,7 +144,7 @@ impl ValidationErrors {
 
     /// Fills in where the values came from.
     pub(super) fn locate(&mut self, origin_of: impl Fn(&str) -> Option<Origin>) {
-        for error in &mut self.list {
+        for error in self.list.iter_mut().chain(&mut self.warnings) {
             if error.origin.is_none() {
                 error.origin = origin_of(&error.path);
             }
@@ -145,6 +158,12 @@ impl ValidationErrors {
             return Ok(());
         }
         Err(self.sorted())
+    }
+
+    /// Lists a warning with the errors, which it may have caused. It replaces the error of its own path.
+    pub(super) fn add_cause(&mut self, warning: ValidationError) {
+        self.list.retain(|error| error.path != warning.path);
+        self.list.push(warning);
     }
 
     /// Sorts by source: the file by line, then the environment, the command line and defaults.

@@ -130,6 +130,7 @@ fn config_with(settings: &[&str]) -> Config {
     });
     Sources::new(None, overrides.collect())
         .load(|_: &Config, _| {})
+        .map(|(config, _warnings)| config)
         .unwrap()
 }
 

@@ -146,3 +146,41 @@ fn shell_completion_omits_compatibility_flags() {
     let script = text(&run(&["completion", "bash"]).stdout);
     assert!(script.contains("--manifests") && !script.contains("--zap-encoder"));
 }
+
+#[test]
+fn config_check_warns_of_joined_entries_in_files_lists_variables_and_flags() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("kvatlas.yaml");
+    let models =
+        "models: [{name: q, source: org/q, chat_template_kwargs: {thinking:false, unset: null}}]";
+    fs::write(&file, format!("dashboard:\n{models}\n")).unwrap();
+
+    let mut check = kvatlas(&["config", "check", "--no-files", "--config"]);
+    check.arg(&file).env_clear();
+    check.env("KVATLAS__EPP__POOL__SELECTOR", "{app: vllm, role=decode}");
+    check.arg("--set=store.peers={1: a:1, 2: b:1, 3:c:1}");
+    let output = check.output().unwrap();
+
+    let said = text(&output.stdout);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_eq!(said.matches("warning: ").count(), 3, "{said}");
+    for (entry, origin) in [
+        ("models.0.chat_template_kwargs.thinking:false", "line 2"),
+        ("selector.role=decode", "KVATLAS__EPP__POOL__SELECTOR"),
+        ("store.peers.3:c:1", "command line"),
+    ] {
+        let is_named = |line: &str| line.contains(entry) && line.contains(origin);
+        assert!(said.lines().any(is_named), "{said}");
+    }
+    assert!(said.contains("store.peers has two nodes"), "{said}");
+}
+
+#[test]
+fn joined_entry_is_named_beside_the_error_that_it_causes() {
+    for setting in ["epp.pool.selector={app:vllm}", "epp={choices:2}"] {
+        let output = run(&["config", "check", "--role=epp", "--set", setting]);
+
+        let said = text(&output.stderr);
+        assert!(said.contains("after a colon and a space"), "{said}");
+    }
+}
