@@ -72,6 +72,7 @@ class IndexService(Deployment):
             for number in range(1, replicas + 1)
         ]
         self.engines: list[EnginePod] = []
+        self.pool_flags = ["--manifests=engines.yaml"]
         self.serial_numbers = itertools.count(1)
         self.tokens = {client: secrets.token_hex(20) for client in ("prometheus", "scheduler")}
         self.scheduler = Caller(self.tokens["scheduler"])
@@ -156,7 +157,7 @@ class IndexService(Deployment):
             number = self.pods_of("store").index(pod) + 1
             command += [f"--node-id={number}", f"--listen={pod.host}:{GRPC_PORT}", f"--data=store-{number}"]
         elif pod.role == "ingestor":
-            command += ["--manifests=engines.yaml", f"--bind=tcp://{pod.host}:{EVENTS_PORT}"]
+            command += [*self.pool_flags, f"--bind=tcp://{pod.host}:{EVENTS_PORT}"]
         else:
             command += [f"--grpc={pod.host}:{GRPC_PORT}"]
 

@@ -44,6 +44,41 @@ def no_ready_scorer(service: IndexService) -> None:
     print_alerts(service)
 
 
+def unreadable_pool(service: IndexService) -> None:
+    """A rollout gives the ingestors a pool that they cannot read. The engines keep running."""
+    service.install([True, True])
+
+    service.pool_flags = ["--manifests=absent.yaml"]
+    began = time.monotonic()
+    for ingestor in service.pods_of("ingestor"):
+        service.stop_pod(ingestor)
+        service.start_pod(ingestor)
+        service.wait_until_ready(ingestor)
+
+    expect_lasting_loss_of_events(service, began)
+
+
+def no_pool(service: IndexService) -> None:
+    """Without a pool, nothing says that the engines were meant to end."""
+    service.pool_flags = []
+    service.install([False, False])
+
+    began = time.monotonic()
+    for engine in list(service.engines):
+        service.remove_engine(engine)
+
+    expect_lasting_loss_of_events(service, began)
+
+
+def expect_lasting_loss_of_events(service: IndexService, began: float) -> None:
+    wait_for_alert(service, 'alertname="KVAtlasNoEvents"', began, limit_seconds=300)
+
+    service.expect("max(kvatlas_scorer_publishers)", 0)
+    time.sleep(2 * EVALUATION_SECONDS)
+    service.expect('count(ALERTS{alertname="KVAtlasNoEvents",alertstate="firing"})', 1)
+    print_alerts(service)
+
+
 def wrong_model(service: IndexService) -> None:
     service.install(ONE_OF_EACH_KIND)
 
@@ -198,6 +233,8 @@ def periods(evaluations: list[float]) -> list[tuple[float, float]]:
 
 FAULTS: dict[str, Callable[[IndexService], None]] = {
     "no-ready-scorer": no_ready_scorer,
+    "unreadable-pool": unreadable_pool,
+    "no-pool": no_pool,
     "wrong-model": wrong_model,
     "revoked-token": revoked_token,
     "stranger": stranger,

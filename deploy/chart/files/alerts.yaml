@@ -148,19 +148,22 @@ groups:
       summary: The index of a scorer has reached scorer.index_memory. Raise the scorers' memory limit, or that setting.
   # A scorer without its store has only unheard engines too. So has any scorer after a scale to zero,
   # but then none counts as lost.
-  # The `or` holds after ingest.forget_after has emptied the index.
+  # The `or` holds for a day after ingest.forget_after has emptied a store. Its last line is for scorers of
+  # 0.5.0, which lack kvatlas_scorer_events_outage.
   - alert: KVAtlasNoEvents
     expr: >-
       max(kvatlas_scorer_unheard_publishers{job="kvatlas"} > 0
       and kvatlas_scorer_unheard_publishers{job="kvatlas"} >= kvatlas_scorer_publishers{job="kvatlas"}
       unless kvatlas_scorer_live{job="kvatlas"} == 0
+      unless kvatlas_scorer_events_outage{job="kvatlas"} == 0
       unless ignoring (cluster) kvatlas_scorer_lost_publishers{job="kvatlas"} == 0)
-      or max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
-      and max(kvatlas_scorer_publishers{job="kvatlas"}) == 0 and max(max_over_time(kvatlas_scorer_publishers{job="kvatlas"}[1d])) > 0
+      or max(max by (cluster) (max_over_time(kvatlas_scorer_publishers{job="kvatlas"}[1d])) > 0
+      and on (cluster) (kvatlas_scorer_events_outage{job="kvatlas"} == 1 unless kvatlas_scorer_live{job="kvatlas"} == 0
+      or max by (cluster) (kvatlas_scorer_publishers{job="kvatlas"} unless kvatlas_scorer_events_outage{job="kvatlas"}) == 0 and on () kvatlas_scorer_missing_engines{job="kvatlas"} > 0))
     for: 3m
     labels: {severity: critical, part: events}
     annotations:
-      summary: No ingestor has contact with any engine, so the index does not follow the caches. `kvatlas doctor` says why.
+      summary: No ingestor has contact with any engine of a store, so the index does not follow the caches. `kvatlas doctor` says why.
   - alert: KVAtlasEnginesNotIndexed
     expr: max(kvatlas_scorer_missing_engines{job="kvatlas"}) > 0
     for: 5m

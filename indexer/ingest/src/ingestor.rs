@@ -135,11 +135,11 @@ impl Ingestor {
 
             // The pool's follower connects to the engines that `IngestorMonitor::follow` names.
             let (following, followed) = watch::channel(Arc::default());
-            let (engines, pool) = watch::channel(Arc::default());
+            let (listed, pool) = watch::channel(None);
             let monitor = IngestorMonitor {
                 findings,
                 requests,
-                engines,
+                listed,
                 followed,
                 division: divided.clone(),
                 keep_originals,

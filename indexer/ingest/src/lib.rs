@@ -62,7 +62,8 @@ pub use http::http_routes;
 pub use ingestor::{Ingestor, StartError};
 pub use monitor::IngestorMonitor;
 pub use pool_engine::{
-    EngineCondition, EngineOutage, EventSocketAvailability, FollowedPool, PoolEngine, RankSockets,
+    EngineCondition, EngineOutage, EventSocketAvailability, FollowedPool, ListedPool, PoolEngine,
+    RankSockets,
 };
 pub use publishers::PublisherStatusSnapshot;
 pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublisher};

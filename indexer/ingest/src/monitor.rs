@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::driver::DriverRequest;
 use crate::findings::Findings;
 use crate::lease::EngineOwnerLeases;
-use crate::pool_engine::{FollowedPool, PoolEngine};
+use crate::pool_engine::{FollowedPool, ListedPool};
 use crate::publishers::PublisherStatusSnapshot;
 use crate::settings::ModelSettings;
 use crate::translate::models::hash_rules;
@@ -20,7 +20,7 @@ use crate::translate::models::hash_rules;
 pub struct IngestorMonitor {
     pub(crate) findings: Findings,
     pub(crate) requests: mpsc::Sender<DriverRequest>,
-    pub(crate) engines: watch::Sender<Arc<[PoolEngine]>>,
+    pub(crate) listed: watch::Sender<Option<ListedPool>>,
     pub(crate) followed: watch::Receiver<Arc<FollowedPool>>,
     pub(crate) division: watch::Receiver<EngineOwnerLeases>,
     pub(crate) keep_originals: Arc<AtomicBool>,
@@ -81,9 +81,9 @@ impl IngestorMonitor {
         handed_over.await.ok();
     }
 
-    /// Replaces the engines of the pool. The ingestor connects to the sockets that they name.
-    pub fn follow(&self, engines: Arc<[PoolEngine]>) {
-        self.engines.send_replace(engines);
+    /// Replaces the pool. The ingestor connects to the sockets that its engines name.
+    pub fn follow(&self, pool: ListedPool) {
+        self.listed.send_replace(Some(pool));
     }
 
     /// Replaces the settings of models. A publisher whose blocks get other keys starts a new incarnation with

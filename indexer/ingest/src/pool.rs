@@ -21,7 +21,7 @@ use self::unheard_ranks::ranks_unheard;
 use crate::findings::FindingText;
 use crate::lease::EngineOwnerLeases;
 use crate::monitor::IngestorMonitor;
-use crate::pool_engine::{FollowedPool, PoolEngine};
+use crate::pool_engine::{FollowedPool, ListedPool, PoolEngine};
 use crate::random::{self, HashState};
 use crate::receive::ReceiveContext;
 use crate::receive::dial::Redialler;
@@ -84,7 +84,7 @@ impl PoolFollower {
     /// Runs until the ingestor stops.
     pub(crate) async fn run(
         mut self,
-        mut pool: watch::Receiver<Arc<[PoolEngine]>>,
+        mut pool: watch::Receiver<Option<ListedPool>>,
         mut division: watch::Receiver<EngineOwnerLeases>,
         followed: watch::Sender<Arc<FollowedPool>>,
     ) {
@@ -105,7 +105,14 @@ impl PoolFollower {
                 Ok(()) = configured.changed() => {}
             }
 
-            let engines = Arc::clone(&pool.borrow_and_update());
+            let Some(ListedPool {
+                engines,
+                is_in_doubt,
+            }) = pool.borrow_and_update().clone()
+            else {
+                continue;
+            };
+
             let taken = configured.borrow_and_update().clone();
             let is_taken = |socket| taken.contains(&socket) || self.is_own(socket);
             let cluster = &self.settings.cluster;
@@ -122,6 +129,7 @@ impl PoolFollower {
             followed.send_replace(Arc::new(FollowedPool {
                 cluster: Some(self.settings.cluster.clone()),
                 engines,
+                is_in_doubt,
                 replayed,
                 left_to_others,
             }));

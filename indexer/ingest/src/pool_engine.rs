@@ -52,12 +52,22 @@ pub struct RankSockets {
     pub topic: String,
 }
 
+/// What an ingestor is told of its pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListedPool {
+    pub engines: Arc<[PoolEngine]>,
+    /// The pool could not be read completely, so it may have further engines.
+    pub is_in_doubt: bool,
+}
+
 /// A pool that an ingestor follows.
 #[derive(Debug, Default)]
 pub struct FollowedPool {
     /// `None` until there is a pool.
     pub cluster: Option<String>,
     pub engines: Arc<[PoolEngine]>,
+    /// As in [`ListedPool`].
+    pub is_in_doubt: bool,
     /// The publishers that are asked for their replay once they are connected.
     pub replayed: Vec<Publisher>,
     /// The engines that another ingestor hears, so that this one does not connect to them.

@@ -22,9 +22,12 @@ pub struct IngestReport {
     /// The engines of the pool that the ingestor follows.
     #[serde(default)]
     pub engines: Vec<ReportedEngine>,
-    /// The cluster under which the index has `engines`.
+    /// The cluster under which the index has `engines`. `None` without a pool.
     #[serde(default)]
     pub cluster: Option<String>,
+    /// The pool could not be read completely, so an engine that `engines` lacks may still be in it.
+    #[serde(default)]
+    pub is_pool_in_doubt: bool,
     /// How many other ingestors renew a lease in the store, and are not stopping.
     #[serde(default)]
     pub other_ingestors: usize,
@@ -124,6 +127,7 @@ impl IngestReport {
             silent_hosts,
             engines: pool.engines.iter().map(engine).collect(),
             cluster: pool.cluster.clone(),
+            is_pool_in_doubt: pool.is_in_doubt,
             other_ingestors: monitor.other_ingestors(),
         }
     }

@@ -43,7 +43,7 @@ tests:
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="2xx"}', values: 0+20x10 205+5x9}
   - {series: 'kvatlas_epp_responses_total{job="kvatlas",pod="b",status="4xx"}', values: 0+100x20}
   alert_rule_test:
-  - {eval_time: 14m, alertname: KVAtlasServerErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
+  - {eval_time: 13m, alertname: KVAtlasServerErrors, exp_alerts: [{exp_labels: {severity: warning, part: calls}}]}
   - eval_time: 16m
     alertname: KVAtlasServerErrors
     exp_alerts: [{exp_labels: {severity: warning, part: calls}}, {exp_labels: {severity: critical, part: calls}}]
@@ -101,6 +101,48 @@ tests:
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
 
+- name: KVAtlasNoEvents lasts after the engines of a pool that cannot be read are forgotten
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x2 0x57}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s"}', values: 0 1x59}
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0x60}
+  alert_rule_test: &no-events-from-minute-4
+  - {eval_time: 3m, alertname: KVAtlasNoEvents}
+  - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
+  - {eval_time: 60m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}
+
+- name: KVAtlasNoEvents fires when one of two stores has lost its engines
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="a"}', values: 3x60}
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="b"}', values: 3x2 0x57}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s",cluster="a"}', values: 0x60}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s",cluster="b"}', values: 0 1x59}
+  alert_rule_test: *no-events-from-minute-4
+
+- name: KVAtlasNoEvents fires when one of two stores is empty at a scorer of 0.5.0, and engines are missing
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="a"}', values: 3x60}
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="b"}', values: 3 0x59}
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0 3x59}
+  alert_rule_test: *no-events-from-minute-4
+
+- name: a store that is scaled to zero beside another store's lost engine wakes nobody
+  interval: 1m
+  input_series:
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="a"}', values: 3x20}
+  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="b"}', values: 3x10 0x9}
+  - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s",cluster="b"}', values: 0 3x9 0x9}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s",cluster="a"}', values: 0x20}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s",cluster="b"}', values: 0x20}
+  - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 1x20}
+  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 1x20}
+  alert_rule_test:
+  - {eval_time: 10m, alertname: KVAtlasNoEvents}
+  - {eval_time: 20m, alertname: KVAtlasNoEvents}
+
 - name: one scorer that is cut off from the store does not speak for the ingestors
   interval: 1m
   input_series:
@@ -108,12 +150,14 @@ tests:
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x10}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
   - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0 3x9}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s"}', values: 0 1x9}
   alert_rule_test:
   - {eval_time: 10m, alertname: KVAtlasNoEvents}
 
 - name: engines that have never sent events are a warning, and no outage
   interval: 1m
   input_series:
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s"}', values: 1x10}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 0x10}
   - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 3x10}
   alert_rule_test:

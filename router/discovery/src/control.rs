@@ -208,6 +208,17 @@ impl PoolControl {
         problems
     }
 
+    /// Whether the pool may have engines that it does not list: a source has not been read yet or cannot
+    /// be read now, or a host name has never had an address.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        let state = self.shared.state();
+        let is_synced = state.pool.synced && state.pool.pools.iter().all(|pool| pool.synced);
+        let has_unknown_host = state.named.values().any(|named| !named.was_found);
+
+        !is_synced || has_unknown_host || self.shared.status.borrow().hides_endpoints()
+    }
+
     /// Adds an endpoint, or ends this picker's drain of it. Returns none for a drained pod that is not ready.
     pub async fn add(&self, wanted: &str) -> Result<Vec<ListedEndpoint>, PoolControlError> {
         let existing = self.shared.change(|state| state.keep(wanted));

@@ -38,6 +38,9 @@ impl Discovery {
     }
 }
 
+/// The [`SourceError::what`] of an InferencePool that does not exist.
+pub(crate) const INFERENCE_POOL: &str = "inferencepools";
+
 /// The health of a source.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SourceStatus {
@@ -78,6 +81,11 @@ impl SourceError {
 }
 
 impl SourceStatus {
+    /// Whether engines may run that the source does not list.
+    pub(crate) fn hides_endpoints(&self) -> bool {
+        self.stale.is_some() || self.errors.iter().any(|error| error.what == INFERENCE_POOL)
+    }
+
     /// Everything that is wrong, one line each.
     pub(crate) fn problems(&self) -> Vec<String> {
         let in_manifests = self.last_error.iter().flat_map(|error| error.listed());

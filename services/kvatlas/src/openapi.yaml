@@ -501,6 +501,7 @@ paths:
                   publishers: {type: array, items: {type: object, properties: {publisher: *text, connections: *count, replaying: *flag, replayable: *flag, is_pooled: *flag, is_stored: *flag, restarts: *count, lag: *countOrNull}}}
                   silent_peers: *texts
                   other_ingestors: *count
+                  is_pool_in_doubt: {type: boolean, description: The pool could not be read completely}
                   cluster: {type: [string, "null"]}
                   engines:
                     type: array

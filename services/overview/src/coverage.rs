@@ -11,6 +11,7 @@
 mod cause;
 mod departures;
 mod gauge;
+mod outage;
 mod pooled;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,7 @@ use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;
 pub(crate) use self::departures::Departures;
 pub(crate) use self::gauge::CoverageGauges;
+pub(crate) use self::outage::OutageEvidence;
 use self::pooled::{EndpointSet, PooledEngine, pooled_engines};
 use crate::names::{address_of, stores_in_state};
 use crate::onsets::Onsets;

@@ -27,7 +27,7 @@ use crate::cluster::{
     check_silences, follow_other_hashes, merge_pools,
 };
 use crate::comparison::RoundRobinComparison;
-use crate::coverage::{AbsenceKey, CoverageGauges, EngineCoverage};
+use crate::coverage::{AbsenceKey, CoverageGauges, EngineCoverage, OutageEvidence};
 use crate::findings::{
     self, ClusterDiagnosticSnapshot, FailingCallsCheck, NamedStore, OverloadCheck, SILENT_AFTER_S,
     SharedStoreCheck, examine, not_ready,
@@ -344,10 +344,22 @@ impl Overview {
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
                 }
 
-                if let (Some(gauges), Some((publishers, _))) =
-                    (&self.coverage_gauges, &evidence.index)
+                if let (Some(gauges), Some(scorer), Some((index, _))) =
+                    (&self.coverage_gauges, scorer, &evidence.index)
                 {
-                    gauges.set_lost(publishers, &evidence.departures());
+                    let outage = OutageEvidence {
+                        index,
+                        reports: &evidence.ingestors,
+                        pool: evidence.pool.as_ref(),
+                        coverage: &evidence.coverage,
+                        departures: evidence.departures(),
+                        had_events: evidence.had_events,
+                    };
+                    let replicas = scorer.scoring().replicas().iter();
+                    gauges.set_lost(
+                        &outage,
+                        &Vec::from_iter(replicas.map(|replica| replica.name())),
+                    );
 
                     // The loss of all ingestors mends no engine.
                     if !evidence.ingestors.is_empty() {

@@ -34,7 +34,7 @@ use super::store::{Store, first_configuration};
 use super::{Random, publisher, random};
 use crate::expiry::ExpiryTracker;
 use crate::ingestor::Ingestor;
-use crate::pool_engine::{EngineCondition, PoolEngine, RankSockets};
+use crate::pool_engine::{EngineCondition, ListedPool, PoolEngine, RankSockets};
 use crate::settings::{ConnectSettings, IngestSettings};
 
 const INGESTORS: usize = 3;
@@ -280,10 +280,10 @@ impl Cluster {
                     running.note_scrape(engine.number, described(engine, number));
                 }
             }
-            running
-                .ingestor
-                .monitor()
-                .follow(running.pool.as_slice().into());
+            running.ingestor.monitor().follow(ListedPool {
+                engines: running.pool.as_slice().into(),
+                is_in_doubt: false,
+            });
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::finding::FindingKind;
-use indexer_ingest::{EngineCondition, IngestSettings, PoolEngine, RankSockets};
+use indexer_ingest::{EngineCondition, IngestSettings, ListedPool, PoolEngine, RankSockets};
 use proto_model::Trust;
 use serde_json::{Value, json};
 use simulator::process::free_port;
@@ -68,7 +68,10 @@ async fn connect(peers: &mut Peers, engine: &Engine, rig: &Rig) {
 
 fn follow(rig: &Rig, engines: &[&PoolEngine]) {
     let engines = engines.iter().copied().cloned();
-    rig.ingestor.monitor().follow(engines.collect());
+    rig.ingestor.monitor().follow(ListedPool {
+        engines: engines.collect(),
+        is_in_doubt: false,
+    });
 }
 
 async fn expect_finding(rig: &Rig, kind: FindingKind) {

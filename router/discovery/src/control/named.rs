@@ -16,6 +16,8 @@ pub(super) struct OperatorAddedEndpoint {
     pub(super) failure: Option<SourceError>,
     /// The resolver fails, so `found` may be out of date.
     pub(super) is_stale: bool,
+    /// The host has had an address. Otherwise its name may be mistyped.
+    pub(super) was_found: bool,
     /// When a caller's candidate leaves the pool.
     pub(super) lease: Option<Instant>,
 }
@@ -25,6 +27,7 @@ impl OperatorAddedEndpoint {
         endpoint.warn_of_worker_in_name();
         Self {
             endpoint,
+            was_found: !found.is_empty(),
             found,
             failure: None,
             is_stale: false,
@@ -45,6 +48,7 @@ impl OperatorAddedEndpoint {
         match found {
             Ok(found) => {
                 self.found = found;
+                self.was_found = true;
                 self.failure = None;
                 self.is_stale = false;
             }

@@ -18,7 +18,7 @@ use super::follow::{ResourceChange, ResourceWatcher, WatchProgress};
 use super::pod_checks::{CONCURRENT_CHECKS_MAX, DepartedPodStatus, PodChecks};
 use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
 use crate::manifest::{Kind, ManifestErrors, ResolvedPool, ResourceName, selector_of_sets};
-use crate::source::{Discovery, PoolViewSender, SourceError};
+use crate::source::{Discovery, INFERENCE_POOL, PoolViewSender, SourceError};
 use crate::view::PoolView;
 
 const INBOX_CAPACITY: usize = 256;
@@ -344,7 +344,7 @@ fn set_pool_error(known: &mut Option<SourceError>, reason: Option<String>) {
     }
     *known = reason.map(|reason| {
         tracing::warn!("{reason}");
-        SourceError::new("inferencepools", reason)
+        SourceError::new(INFERENCE_POOL, reason)
     });
 }
 

@@ -116,6 +116,25 @@ async fn a_drained_endpoint_gets_nothing_new_until_it_is_added_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pool_is_in_doubt_until_a_host_has_had_an_address_and_while_the_resolver_fails() {
+    let hosts = Hosts::default();
+    let without_engines = [("other", "10.0.0.9")];
+    hosts.write(&without_engines);
+    let (_discovery, control) = pool(&hosts, &["engines:80"]).await;
+    assert!(control.is_in_doubt());
+
+    for (lines, is_in_doubt) in [
+        (&[("engines", "10.0.0.2")][..], false),
+        (&[], true),
+        (&without_engines, false),
+    ] {
+        hosts.write(lines);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(control.is_in_doubt(), is_in_doubt, "{lines:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_drain_by_host_name_ends_with_the_engine() {
     for spelling in ["e", "engine:80", "http://engine:80/v1", "10.0.0.2:80"] {
         let hosts = Hosts::default();

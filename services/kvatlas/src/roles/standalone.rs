@@ -288,7 +288,11 @@ fn connect_pool_to_ingestor(
         pool.prompts_file = prompts_file(http_port);
     }
 
-    let following = follow_engines(Arc::clone(&pool.engines), ingestor.clone());
+    let following = follow_engines(
+        Arc::clone(&pool.engines),
+        pool.control.clone(),
+        ingestor.clone(),
+    );
     process.spawn_until_stop("engines' event sources", following);
 
     if config.epp.is_announced() {

@@ -1,6 +1,7 @@
 //! Roles in processes of their own, on a store that outlives them.
 
 mod cluster;
+mod departures;
 mod described;
 mod drains;
 mod findings;

@@ -3,6 +3,8 @@
 //! The index keeps an engine until `ingest.forget_after` has passed. Where a pool says which engines
 //! should run, the silence of any other is a planned change. It does not matter how that engine was
 //! connected, or which ingestor had it. The same holds for a rank that its engine has removed.
+//!
+//! A pool that could not be read completely says nothing of the engines that it lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -90,7 +92,8 @@ fn clusters_with_pool(
     reports: &[Arc<IngestReport>],
     pool: Option<&PoolListing>,
 ) -> BTreeSet<String> {
-    let routed = pool.iter().flat_map(|pool| &pool.endpoints);
+    let read_pool = pool.filter(|pool| pool.problems.is_empty());
+    let routed = read_pool.iter().flat_map(|pool| &pool.endpoints);
     let routed_hosts: BTreeSet<IpAddr> = routed.map(|endpoint| endpoint.address.ip()).collect();
     let is_routed = |publisher: &str| {
         let host = Candidate::host_of(address_of(publisher)).parse();
@@ -99,9 +102,10 @@ fn clusters_with_pool(
 
     let mut clusters = BTreeSet::new();
     for report in reports {
-        clusters.extend(report.cluster.as_deref());
+        let is_read = !report.is_pool_in_doubt;
+        clusters.extend(report.cluster.as_deref().filter(|_| is_read));
         for reported in &report.publishers {
-            if reported.is_pooled || is_routed(&reported.publisher) {
+            if (is_read && reported.is_pooled) || is_routed(&reported.publisher) {
                 clusters.insert(cluster_of(&reported.publisher));
             }
         }

@@ -1,18 +1,21 @@
 //! Shows the missing and the lost engines in a scorer's metrics and log.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use common_server::finding::Finding;
 use common_server::metrics::{Gauge, Metrics, Registry};
 use parking_lot::Mutex;
-use proto_api::v1::EndpointInfo;
 
-use super::{Departures, EngineCoverage, EngineKey};
-use crate::names::publisher_name;
+use super::{EngineCoverage, EngineKey, OutageEvidence};
+
+/// The only store of a scorer has no name.
+type OutagesByStore = BTreeMap<Option<String>, bool>;
 
 pub(crate) struct CoverageGauges {
     missing: Gauge,
     lost: Gauge,
+    outages: Arc<Mutex<OutagesByStore>>,
     logged: Mutex<BTreeMap<EngineKey, Finding>>,
 }
 
@@ -27,19 +30,38 @@ impl CoverageGauges {
             "kvatlas_scorer_lost_publishers",
             "Publishers that no ingestor has contact with, except those that have left their pool",
         );
+
+        let outages = Arc::<Mutex<OutagesByStore>>::default();
+        let scraped = Arc::clone(&outages);
+        registry.collect(move |scrape| {
+            let gauge = scrape.gauges(
+                "kvatlas_scorer_events_outage",
+                "1 while no engine of a store is heard, unless its engines are idle or have left their pool",
+            );
+            for (store, has_outage) in &*scraped.lock() {
+                let label = store.as_deref().map(|cluster| ("cluster", cluster));
+                gauge.add(label.as_slice(), *has_outage);
+            }
+        });
         metrics.attach(registry);
 
         Self {
             missing,
             lost,
+            outages,
             logged: Mutex::default(),
         }
     }
 
-    pub(crate) fn set_lost(&self, index: &[EndpointInfo], departures: &Departures) {
-        let unheard = index.iter().filter(|endpoint| endpoint.unheard_ms > 0);
-        let lost = unheard.filter(|endpoint| !departures.contains(&publisher_name(endpoint)));
-        self.lost.set(lost.count() as u64);
+    /// `stores` has the names of all stores that the scorer follows.
+    pub(crate) fn set_lost(&self, evidence: &OutageEvidence<'_>, stores: &[&str]) {
+        self.lost.set(evidence.lost().count() as u64);
+
+        let outages = stores.iter().map(|&name| {
+            let store = (stores.len() > 1).then_some(name);
+            (store.map(str::to_owned), evidence.has_outage(store))
+        });
+        *self.outages.lock() = outages.collect();
     }
 
     /// Logs an engine when it goes missing, when the cause changes, and when that ends.

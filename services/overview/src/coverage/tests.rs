@@ -1,3 +1,5 @@
+mod departures;
+
 use proto_api::v1::{StoreStanding, StoreStats};
 use serde_json::{Value, json};
 
@@ -122,56 +124,6 @@ fn no_engine_is_missing_from_an_index_that_is_not_loaded() {
         coverage.excuse_unloaded_stores(&stats);
 
         assert_eq!(coverage.missing().count(), missing);
-    }
-}
-
-#[test]
-fn publisher_has_departed_only_if_its_cluster_has_a_pool_without_it() {
-    let has_departed = |report: Value, pool: Option<PoolListing>, publisher: &str| {
-        Departures::of(&[ingestor(&json!({}), &report)], pool.as_ref()).contains(publisher)
-    };
-    let (unlisted, listed) = (format!("c/{HEARD}#0"), format!("c/{OTHER}#0"));
-    let without_pool = || {
-        with(
-            with_connections(0),
-            &json!({"cluster": null, "engines": []}),
-        )
-    };
-
-    assert!(has_departed(json!({}), None, &unlisted));
-    assert!(has_departed(json!({"engines": []}), None, &listed));
-    assert!(has_departed(
-        without_pool(),
-        Some(picker(&json!({}))),
-        &unlisted
-    ));
-    assert!(has_departed(
-        json!({}),
-        Some(picker(&json!({"drained": true}))),
-        &listed
-    ));
-
-    assert!(!has_departed(json!({}), None, &listed));
-    assert!(!has_departed(json!({}), None, "c/10.0.0.2#0"));
-    assert!(!has_departed(json!({}), None, &format!("other/{HEARD}#0")));
-    assert!(!has_departed(without_pool(), None, &unlisted));
-}
-
-#[test]
-fn rank_has_departed_only_if_its_engine_tells_its_ranks_without_it() {
-    for (ranks, rank, expected) in [
-        (vec![0, 1], 2, true),
-        (vec![0, 1], 1, false),
-        (vec![], 2, false),
-    ] {
-        let reports = [ingestor(&json!({"ranks": ranks}), &json!({}))];
-        let departures = Departures::of(&reports, None);
-
-        assert_eq!(
-            departures.contains(&format!("c/{OTHER}#{rank}")),
-            expected,
-            "{ranks:?} {rank}"
-        );
     }
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use common_engine::EngineDescription;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use indexer_ingest::{
-    EngineCondition, EngineOutage, EventSocketAvailability, IngestorMonitor, PoolEngine,
-    RankSockets,
+    EngineCondition, EngineOutage, EventSocketAvailability, IngestorMonitor, ListedPool,
+    PoolEngine, RankSockets,
 };
 use router_discovery::PoolControl;
 use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
 use services_config::Config;
-use services_overview::{Overview, examine_pool_problems, publish_pool};
+use services_overview::{FIXED_POOL, Overview, examine_pool_problems, publish_pool};
 use tokio::time::{sleep, timeout};
 
 use crate::roles::ReloadedConfigReceiver;
@@ -41,6 +41,10 @@ pub(super) async fn follow_pool(
         ..MonitorSettings::default()
     };
 
+    monitor.follow(ListedPool {
+        is_in_doubt: true,
+        ..ListedPool::default()
+    });
     let mut pool = open_pool(&config).await;
 
     // Pickers remove the endpoints that have left, so departures are only taken out of the channel.
@@ -51,7 +55,7 @@ pub(super) async fn follow_pool(
         }
     };
     tokio::join!(
-        follow_engines(Arc::clone(&pool.engines), monitor),
+        follow_engines(Arc::clone(&pool.engines), pool.control.clone(), monitor),
         report_problems(&pool.control),
         publish_pool(&overview, &pool.engines, &config.cluster),
         follow_endpoints(&pool.control, reloads),
@@ -112,15 +116,25 @@ async fn follow_endpoints(control: &PoolControl, mut reloads: ReloadedConfigRece
 }
 
 /// Never returns.
-pub(crate) async fn follow_engines(engines: Arc<Engines>, monitor: IngestorMonitor) {
+pub(crate) async fn follow_engines(
+    engines: Arc<Engines>,
+    control: PoolControl,
+    monitor: IngestorMonitor,
+) {
     let mut descriptions = engines.descriptions();
     let mut followed = None;
+    // Settings that name only peers, candidates or announced engines say nothing of what should run.
+    let mut names_engines = control.view().pool != FIXED_POOL;
 
     loop {
         let described = descriptions.borrow_and_update().clone();
-        let current = pool_engines(&described, &engines.current());
+        names_engines |= !described.is_empty();
+        let current = ListedPool {
+            engines: pool_engines(&described, &engines.current()),
+            is_in_doubt: !names_engines || control.is_in_doubt(),
+        };
         if followed.as_ref() != Some(&current) {
-            monitor.follow(Arc::clone(&current));
+            monitor.follow(current.clone());
             followed = Some(current);
         }
 
