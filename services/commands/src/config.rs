@@ -83,7 +83,8 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
     let config = services_config::load(source, Vec::new(), role)?;
 
     let warnings = config.warnings.iter();
-    let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {warning}")));
+    let mut notes =
+        Vec::from_iter(warnings.map(|warning| format!("warning: {}", as_note(warning))));
     notes.extend(config.notes(Cli::variables()).await);
     check_endpoint_count(&config.epp, no_files)?;
     if !no_files {
@@ -94,6 +95,10 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
     }
     notes.extend(config.epp.policy.without_effect());
     Ok(notes)
+}
+
+fn as_note(found: &Finding) -> String {
+    format!("{}: {}; {}", found.subject, found.seen, found.fix)
 }
 
 /// Other checks report the endpoints and files that cannot be read.
@@ -172,7 +177,6 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
         );
         results.push((setting, loaded.map(drop).map_err(Error::from)));
     }
-    let as_note = |found: &Finding| format!("{}: {}; {}", found.subject, found.seen, found.fix);
     notes.extend(findings.iter().map(as_note).collect::<BTreeSet<_>>());
     notes.extend(unreadable_key_files(config));
     notes.extend(unreadable_peer_authorities(config).await);

@@ -8,9 +8,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use common_server::config::{
-    HumanDuration, ListenAddress, Sources, ValidationError, ValidationErrors,
-};
+use common_server::config::{HumanDuration, ListenAddress, Sources, ValidationErrors};
+use common_server::finding::Finding;
 use common_server::telemetry::TelemetrySettings;
 use indexer_ingest::IngestSettings;
 use indexer_store::{Backend, StoreTls};
@@ -52,11 +51,9 @@ pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>)
     let sources = Sources::new(args.config.as_deref(), overrides)
         .with_path_settings(PATH_SETTINGS)
         .with_process_environment();
-    let (mut config, warnings) = sources.load(|config: &Config, errors| {
-        config.check(role, errors);
-        warnings::check(config, role, errors);
-    })?;
-    config.warnings = warnings;
+    let (mut config, joined_entries) =
+        sources.load(|config: &Config, errors| config.check(role, errors))?;
+    config.warnings = warnings::find(&config, role, &joined_entries);
 
     // A private process takes events from other machines only at sockets that are named.
     for bind in &mut config.ingest.bind {
@@ -88,7 +85,7 @@ pub struct Config {
     pub hub: HubSection,
     /// The mistakes that [`load`] has found and accepted.
     #[serde(skip)]
-    pub warnings: Vec<ValidationError>,
+    pub warnings: Vec<Finding>,
 }
 
 impl Default for Config {
@@ -171,11 +168,8 @@ impl Config {
         errors.below("access", |errors| self.access.check(errors));
         let is_plaintext_node = role == Some(Role::Store) && self.store.tls == StoreTls::default();
         if is_plaintext_node && self.access.clients.is_some() {
-            errors.push(
-                "access.clients",
-                "set, without store.tls",
-                warnings::STORE_TLS_TOO,
-            );
+            let want = "store.tls too: a node knows its callers by their certificates";
+            errors.push("access.clients", "set, without store.tls", want);
         }
 
         let ingests = role.is_none_or(Role::ingests);

@@ -1,36 +1,63 @@
-//! Mistakes that one process starts with, and that break a deployment of several.
+//! Mistakes that a process starts with, because released versions do.
 //!
 //! One file may serve all roles, and the role that fails may be unable to report. So every role warns.
 
 use std::collections::BTreeMap;
 
-use common_server::config::ValidationErrors;
+use common_server::config::{ValidationError, ValidationErrors};
+use common_server::finding::{Finding, FindingKind, Level};
 use indexer_store::{Backend, StoreTls};
 
 use crate::config::Config;
 use crate::role::Role;
 
-pub(crate) const STORE_TLS_TOO: &str =
-    "store.tls too: a node knows its callers by their certificates";
-
-pub(crate) fn check(config: &Config, role: Option<Role>, errors: &mut ValidationErrors) {
-    check_peer_addresses(config, errors);
-    check_scorer_tls(config, errors);
-    check_store_tls(config, role, errors);
+pub(crate) fn find(
+    config: &Config,
+    role: Option<Role>,
+    joined_entries: &ValidationErrors,
+) -> Vec<Finding> {
+    let mut found = Vec::from_iter(joined_entries.list().iter().map(joined_entry));
+    found.extend(shared_peer_addresses(config));
+    found.extend(plaintext_scorer(config));
+    found.extend(clients_without_store_tls(config, role));
+    found
 }
 
-fn check_peer_addresses(config: &Config, errors: &mut ValidationErrors) {
+fn joined_entry(entry: &ValidationError) -> Finding {
+    let origin = entry.origin.as_ref().map(|origin| format!(" ({origin})"));
+    Finding {
+        level: Level::Warning,
+        kind: FindingKind::KeyWithoutValue,
+        subject: format!("setting {}", entry.path),
+        seen: format!(
+            "YAML reads this as {}{}",
+            entry.saw,
+            origin.unwrap_or_default()
+        ),
+        expected: "a key and its value".to_owned(),
+        fix: format!("write {}", entry.want),
+    }
+}
+
+fn shared_peer_addresses(config: &Config) -> Vec<Finding> {
+    let mut found = Vec::new();
     let mut nodes_by_address = BTreeMap::new();
     for (id, address) in &config.store.peers {
         let first = nodes_by_address.entry(comparable(address)).or_insert(id);
         if *first != id {
-            errors.warn(
-                &format!("store.peers.{id}"),
-                format!("{address}, which is also the address of node {first}"),
-                "an address of its own for each node",
-            );
+            found.push(Finding {
+                level: Level::Warning,
+                kind: FindingKind::StorePeersShareAddress,
+                subject: format!("setting store.peers.{id}"),
+                seen: format!(
+                    "{address} is also the address of node {first}, so no store forms with both"
+                ),
+                expected: "one address for each node".to_owned(),
+                fix: "give each node its own address in store.peers".to_owned(),
+            });
         }
     }
+    found
 }
 
 /// Removes the differences between spellings of one `host:port`.
@@ -42,46 +69,56 @@ fn comparable(address: &str) -> String {
     }
 }
 
-fn check_scorer_tls(config: &Config, errors: &mut ValidationErrors) {
+fn plaintext_scorer(config: &Config) -> Option<Finding> {
     let mut scorers = config.epp.scorers.iter();
-    if config.access.certificate.is_some()
-        && let Some(plaintext) = scorers.find(|scorer| !scorer.starts_with("https://"))
-    {
-        errors.warn(
-            "epp.scorers",
-            format!("{plaintext} without https://, and access.certificate"),
-            format!("https://{plaintext}: a scorer with that certificate accepts only TLS"),
-        );
-    }
+    let plaintext = scorers.find(|scorer| !scorer.starts_with("https://"))?;
+
+    config.access.certificate.is_some().then(|| Finding {
+        level: Level::Warning,
+        kind: FindingKind::PlaintextScorer,
+        subject: "setting epp.scorers".to_owned(),
+        seen: format!("{plaintext} is called in plaintext, but a scorer with access.certificate accepts only TLS"),
+        expected: "https:// before each scorer that has a certificate".to_owned(),
+        fix: format!("write https://{plaintext}, unless that scorer has no certificate"),
+    })
 }
 
 /// For a store node this is an error. A file without nodes' settings may be meant only for their clients.
-fn check_store_tls(config: &Config, role: Option<Role>, errors: &mut ValidationErrors) {
+fn clients_without_store_tls(config: &Config, role: Option<Role>) -> Option<Finding> {
     let store = &config.store;
     let is_for_nodes = !store.peers.is_empty()
         || store.node_id.is_some()
         || store.member_pattern.is_some()
         || (role.is_none() && store.backend == Backend::Raft);
+    let lacks_tls = config.access.clients.is_some() && store.tls == StoreTls::default();
 
-    if is_for_nodes && config.access.clients.is_some() && store.tls == StoreTls::default() {
-        let saw = "set without store.tls, so no store node starts with these settings";
-        errors.warn("access.clients", saw, STORE_TLS_TOO);
-    }
+    (is_for_nodes && lacks_tls).then(|| Finding {
+        level: Level::Warning,
+        kind: FindingKind::ClientsWithoutStoreTls,
+        subject: "setting access.clients".to_owned(),
+        seen: "it is set without store.tls, so no store node starts with these settings".to_owned(),
+        expected: "both, because a node knows its callers by their certificates".to_owned(),
+        fix: "set store.tls, or give the nodes a file without access.clients".to_owned(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{ConfigArgs, load};
+    use common_server::config::Sources;
 
-    /// The paths that have a warning. A semicolon separates the settings.
+    use super::*;
+
+    /// The settings that have a warning. A semicolon separates the given ones.
     fn warned(settings: &str, role: Option<Role>) -> String {
-        let args = ConfigArgs {
-            config: None,
-            overrides: settings.split("; ").map(str::to_owned).collect(),
-        };
-        let config = load(&args, Vec::new(), role).unwrap();
-        Vec::from_iter(config.warnings.into_iter().map(|warning| warning.path)).join(" ")
+        let pairs = settings.split("; ").filter_map(|pair| pair.split_once('='));
+        let overrides = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let sources = Sources::new(None, overrides.collect());
+        let (config, joined_entries) = sources.load(|_: &Config, _| {}).unwrap();
+
+        let found = find(&config, role, &joined_entries).into_iter();
+        found
+            .map(|warning| warning.subject.replace("setting ", ""))
+            .collect()
     }
 
     #[test]
@@ -114,9 +151,7 @@ mod tests {
     fn clients_without_store_tls_get_a_warning_if_store_nodes_may_read_them() {
         let of_clients = "access.clients=c; store={backend: raft, addresses: [a:1]}";
         let of_nodes = format!("{of_clients}; store.peers={{1: a:1}}");
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
-        let with_tls =
-            format!("{of_nodes}; store.tls={{certificate: {file}, key: {file}, ca: {file}}}");
+        let with_tls = format!("{of_nodes}; store.tls={{certificate: c, key: k, ca: a}}");
 
         assert_eq!(warned(of_clients, None), "access.clients");
         assert_eq!(warned(&of_nodes, Some(Role::Scorer)), "access.clients");

@@ -13,7 +13,7 @@ use super::lines::{line_of, nearest_line_of};
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
-use super::validation::{NO_BREAK_SPACE, Origin, ValidationError, ValidationErrors};
+use super::validation::{NO_BREAK_SPACE, Origin, ValidationErrors};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -100,14 +100,16 @@ impl Sources {
     }
 
     /// Reads the configuration, then calls `check` to validate the relations between settings.
-    /// `check` also runs after errors, with defaults in place of the wrong values. Returns the warnings too.
+    /// `check` also runs after errors, with defaults in place of the wrong values.
+    ///
+    /// Entries such as `{role:decode}` are no errors, and are returned beside the configuration.
     ///
     /// # Errors
     /// All errors, each with the origin of its setting.
     pub fn load<T: DeserializeOwned + Serialize + Default>(
         &self,
         check: impl FnOnce(&T, &mut ValidationErrors),
-    ) -> Result<(T, Vec<ValidationError>), ValidationErrors> {
+    ) -> Result<(T, ValidationErrors), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
 
@@ -141,26 +143,23 @@ impl Sources {
             check(settings, &mut errors);
         }
 
-        for entry in joined_entries::find(&tree) {
-            if errors.is_empty() {
-                errors.warnings.push(entry);
-            } else {
-                errors.add_cause(entry);
-            }
-        }
-
-        errors.locate(|path| {
+        let origin_of = |path: &str| {
             let path: KeyPath = path.parse().ok()?;
             match path.with_ancestors().find_map(|above| applied.get(&above)) {
                 Some(setting) => Some(setting.origin.clone()),
                 None => self.origin_in_file(&text, &tree, &path),
             }
-        });
+        };
+        let mut joined = joined_entries::find(&tree);
+        joined.locate(origin_of);
+        errors.locate(origin_of);
 
-        let warnings = std::mem::take(&mut errors.warnings);
         match settings {
-            Some(settings) => errors.into_result().map(|()| (settings, warnings)),
-            None => Err(errors.sorted()),
+            Some(settings) if errors.is_empty() => Ok((settings, joined)),
+            _ => {
+                errors.add_causes(joined);
+                Err(errors.sorted())
+            }
         }
     }
 

@@ -39,8 +39,6 @@ pub struct ValidationError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ValidationErrors {
     list: Vec<ValidationError>,
-    /// The mistakes that do not prevent a start.
-    pub(super) warnings: Vec<ValidationError>,
 }
 
 impl ValidationErrors {
@@ -58,16 +56,6 @@ impl ValidationErrors {
     ) {
         self.list.push(ValidationError {
             path: path.into(),
-            saw: saw.to_string(),
-            want: want.to_string(),
-            origin: None,
-        });
-    }
-
-    /// Records a mistake that released versions start with, and that therefore is no error.
-    pub fn warn(&mut self, path: &str, saw: impl fmt::Display, want: impl fmt::Display) {
-        self.warnings.push(ValidationError {
-            path: path.to_owned(),
             saw: saw.to_string(),
             want: want.to_string(),
             origin: None,
@@ -104,11 +92,10 @@ impl ValidationErrors {
         section: impl fmt::Display,
         check: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        let (errors_before, warnings_before) = (self.list.len(), self.warnings.len());
+        let count_before = self.list.len();
         let checked = check(self);
 
-        let errors = self.list[errors_before..].iter_mut();
-        for ValidationError { path, .. } in errors.chain(&mut self.warnings[warnings_before..]) {
+        for ValidationError { path, .. } in &mut self.list[count_before..] {
             *path = match path.as_str() {
                 "" => section.to_string(),
                 key => format!("{section}.{key}"),
@@ -144,7 +131,7 @@ impl ValidationErrors {
 
     /// Fills in where the values came from.
     pub(super) fn locate(&mut self, origin_of: impl Fn(&str) -> Option<Origin>) {
-        for error in self.list.iter_mut().chain(&mut self.warnings) {
+        for error in &mut self.list {
             if error.origin.is_none() {
                 error.origin = origin_of(&error.path);
             }
@@ -160,10 +147,12 @@ impl ValidationErrors {
         Err(self.sorted())
     }
 
-    /// Lists a warning with the errors, which it may have caused. It replaces the error of its own path.
-    pub(super) fn add_cause(&mut self, warning: ValidationError) {
-        self.list.retain(|error| error.path != warning.path);
-        self.list.push(warning);
+    /// Adds `causes`, each in the place of any error of its own path.
+    pub(super) fn add_causes(&mut self, causes: Self) {
+        let is_replaced =
+            |error: &ValidationError| causes.list.iter().any(|cause| cause.path == error.path);
+        self.list.retain(|error| !is_replaced(error));
+        self.list.extend(causes.list);
     }
 
     /// Sorts by source: the file by line, then the environment, the command line and defaults.

@@ -80,6 +80,14 @@ kinds! {
         InvalidConfiguration = "invalid_configuration",
         /// A changed setting needs a restart, or is overridden
         SettingNotApplied = "setting_not_applied",
+        /// A setting lacks the space after its colon
+        KeyWithoutValue = "key_without_value",
+        /// Two nodes of `store.peers` have one address
+        StorePeersShareAddress = "store_peers_share_address",
+        /// `epp.scorers` lacks `https://` beside a certificate
+        PlaintextScorer = "plaintext_scorer",
+        /// `access.clients` is set without `store.tls`
+        ClientsWithoutStoreTls = "clients_without_store_tls",
         /// A file of endpoints has a mistake
         InvalidEndpointList = "invalid_endpoint_list",
         /// A file of clients or tokens is unusable

@@ -99,7 +99,7 @@ fn load_file(
     Sources::new(path, pairs(overrides))
         .with_environment(pairs(variables))
         .load(check)
-        .map(|(demo, _warnings)| demo)
+        .map(|(demo, _joined_entries)| demo)
 }
 
 /// The message, with the file's name made the same for every run.

@@ -130,7 +130,7 @@ fn config_with(settings: &[&str]) -> Config {
     });
     Sources::new(None, overrides.collect())
         .load(|_: &Config, _| {})
-        .map(|(config, _warnings)| config)
+        .map(|(config, _joined_entries)| config)
         .unwrap()
 }
 

@@ -20,6 +20,7 @@ use axum::{Json, Router};
 use common_server::admin::{self, Readiness, ReadinessConditionHandle};
 use common_server::drain::{RoleTasks, ServeError, cancel_on_signal};
 use common_server::failed_calls::FailedCallCounters;
+use common_server::finding::FindingReporter;
 use common_server::metrics::Metrics;
 use common_server::port::BoundPort;
 use common_server::reload::reload_on_hangup;
@@ -76,6 +77,15 @@ pub(crate) async fn run(
     if role == Role::Gateway {
         cancel_at_pre_stop(process.leaving.clone())?;
     }
+
+    let warnings = FindingReporter::default();
+    warnings.set(config.warnings.clone());
+    let mut reloads = process.reloads();
+    process.spawn_until_stop("configuration's warnings", async move {
+        loop {
+            warnings.set(reloads.next().await.warnings.clone());
+        }
+    });
 
     let data = match role {
         Role::Store => Some(services_config::raft_settings(&config)?.data),
