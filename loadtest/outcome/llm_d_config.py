@@ -59,8 +59,12 @@ class Configuration:
 
     def _consumer(self, kind: str, **parameters: object) -> Json:
         """A plugin that reads the matches."""
-        producer = {"prefixMatchInfoProducerName": PRECISE_PRODUCER} if self._is_precise else {}
-        return plugin(kind, **parameters, **producer)
+        if self._is_precise:
+            parameters["prefixMatchInfoProducerName"] = PRECISE_PRODUCER
+        elif not self._has_prefixes:
+            # llm-d adds its estimates for `disagg-profile-handler`, and the load would leave out their matches.
+            parameters["prefixMatchInfoProducerName"] = "no-producer"
+        return plugin(kind, **parameters)
 
     def _prefix_producers(self) -> list[Json]:
         match self.run.routing:
@@ -114,8 +118,9 @@ class Configuration:
 
     def _disaggregated_profiles(self) -> tuple[list[Json], dict[str, list[Json]]]:
         """The guide disaggregates always. This decider, from llm-d's sample, does so unless the prompt is cached."""
-        decider = self._consumer("prefix-based-pd-decider", nonCachedTokens=16)
-        if not self._has_prefixes:
+        if self._has_prefixes:
+            decider = self._consumer("prefix-based-pd-decider", nonCachedTokens=16)
+        else:
             decider = plugin("always-disagg-pd-decider")
         handler = plugin("disagg-profile-handler", deciders={"prefill": decider["type"]})
 
