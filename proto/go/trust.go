@@ -39,13 +39,13 @@ func Matches(response *ScoreResponse, isReady func(*EndpointScore) bool) []Match
 			continue
 		}
 		matches = append(matches, Match{Endpoint: row, Tokens: row.GetReusableTokens()})
-		if !hasDoubtfulBlocks(row) {
+		if !HasDoubtfulBlocks(row) {
 			bestTrustedTokens = max(bestTrustedTokens, row.GetReusableTokens())
 		}
 	}
 
 	for i, match := range matches {
-		if half := match.Tokens / 2; hasDoubtfulBlocks(match.Endpoint) && half <= bestTrustedTokens {
+		if half := match.Tokens / 2; HasDoubtfulBlocks(match.Endpoint) && half <= bestTrustedTokens {
 			matches[i].Tokens = half
 		}
 	}
@@ -58,6 +58,7 @@ func sortByTokens(matches []Match) {
 	slices.SortStableFunc(matches, func(a, b Match) int { return cmp.Compare(b.Tokens, a.Tokens) })
 }
 
-func hasDoubtfulBlocks(row *EndpointScore) bool {
+// HasDoubtfulBlocks reports whether the row's blocks may be gone. Its WeightedTokens are then halved.
+func HasDoubtfulBlocks(row *EndpointScore) bool {
 	return row.GetTrust() == Trust_TRUST_SUSPECT && row.GetTrustReason() != TrustReason_TRUST_REASON_UPPER_BOUND
 }

@@ -46,7 +46,7 @@ func weightedTokens(response *ScoreResponse, row *EndpointScore) uint32 {
 	if row.BlockSize > 0 && row.MatchedTokens/row.BlockSize > row.MatchedBlocks {
 		tokens += attentionOnlyWeight * float64(row.MatchedTokens-row.ReusableTokens)
 	}
-	if hasDoubtfulBlocks(row) {
+	if HasDoubtfulBlocks(row) {
 		tokens *= suspectWeight
 	}
 	return uint32(math.Round(tokens))

@@ -25,6 +25,7 @@ const (
 type index struct {
 	scorer  kvatlas.ScorerClient
 	timeout time.Duration
+	breaker *breaker
 	metrics *metrics
 	// These limit the log to one line of each kind in logInterval.
 	failures, unknownEndpoints rate.Sometimes
@@ -53,6 +54,7 @@ func connect(ctx context.Context, settings settings, metrics *metrics) (*index, 
 	return &index{
 		scorer:           scorer,
 		timeout:          settings.timeout,
+		breaker:          &breaker{scorer: scorer, probeTimeout: settings.timeout},
 		metrics:          metrics,
 		failures:         rate.Sometimes{Interval: logInterval},
 		unknownEndpoints: rate.Sometimes{Interval: logInterval},
@@ -95,13 +97,20 @@ func checkAccess(ctx context.Context, scorer kvatlas.ScorerClient) error {
 	return nil
 }
 
-// score returns nil if the call fails.
+// score returns nil if the call fails or is skipped.
 func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas.ScoreResponse {
+	if i.breaker.isOpen.Load() {
+		i.metrics.recordSkippedCall()
+		i.failures.Do(func() { log.FromContext(ctx).Info("KVAtlas does not answer, so the request is routed without matches") })
+		return nil
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, i.timeout)
 	defer cancel()
 
 	began := time.Now()
 	response, err := i.scorer.Score(ctx, query)
+	i.breaker.record(status.Code(err))
 	i.metrics.recordCall(status.Code(err), time.Since(began), len(response.GetUnknownCandidates()))
 
 	// A call is canceled when its client has left.

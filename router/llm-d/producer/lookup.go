@@ -1,6 +1,8 @@
 package producer
 
 import (
+	"math"
+
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/datalayer/attribute/prefix"
 
 	"example.com/kvatlas"
@@ -14,6 +16,8 @@ const unitTokens = 16
 type lookup struct {
 	// By candidate. An endpoint without KV events has none.
 	results map[string]*kvatlas.EndpointScore
+	// The most weighted tokens of a result whose blocks are not in doubt.
+	bestTrustedTokens uint32
 	// Nil after a failed call, and before the model's first KV event.
 	keys *kvatlas.RouteKeys
 	// The scorer's count if it covers the whole prompt, and otherwise at least llm-d's.
@@ -34,6 +38,9 @@ func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
 	for _, result := range response.GetEndpoints() {
 		if best := found.results[result.Candidate]; best == nil || result.GetWeightedTokens() > best.GetWeightedTokens() {
 			found.results[result.Candidate] = result
+		}
+		if !kvatlas.HasDoubtfulBlocks(result) {
+			found.bestTrustedTokens = max(found.bestTrustedTokens, result.GetWeightedTokens())
 		}
 	}
 	if lists := response.GetRouteKeys(); len(lists) > 0 {
@@ -72,14 +79,24 @@ func (l *lookup) match(result *kvatlas.EndpointScore, openTokens uint32) *prefix
 	}
 
 	total := max(1, l.units(l.cacheableTokens))
-	return prefix.NewPrefixCacheMatchInfo(min(total, l.units(result.GetWeightedTokens()+openTokens)), total, unitTokens).
+	return prefix.NewPrefixCacheMatchInfo(min(total, l.units(l.weightedTokens(result)+openTokens)), total, unitTokens).
 		WithCachedBlockCount(l.units(reusable)).
 		WithConfirmedCachedBlockCount(l.units(reusable - min(reusable, result.GetSpeculativeTokens()))).
 		WithCachedBlocksByTier(tiers)
 }
 
+// weightedTokens undoes the halving of a suspect result by the rule of [kvatlas.Matches]. Half a match
+// never passes llm-d's affinity filter, so conversations would scatter whenever all engines are suspect.
+func (l *lookup) weightedTokens(result *kvatlas.EndpointScore) uint32 {
+	tokens := result.GetWeightedTokens()
+	if kvatlas.HasDoubtfulBlocks(result) && tokens > l.bestTrustedTokens {
+		return 2 * tokens
+	}
+	return tokens
+}
+
 func (l *lookup) units(tokens uint32) int {
-	return int(float64(tokens) * l.scale / unitTokens)
+	return int(math.Round(float64(tokens) * l.scale / unitTokens))
 }
 
 func (l *lookup) reusableTokens(candidate string) int {

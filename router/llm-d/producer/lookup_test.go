@@ -69,3 +69,40 @@ func TestMatchWithoutAResponseIsEmptyButUsable(t *testing.T) {
 		t.Errorf("got %+v, want 0 of 1 block, and tiers", match)
 	}
 }
+
+func TestMatchIsRoundedToTheNearestBlock(t *testing.T) {
+	const countedTokens = 1512
+	result := &kvatlas.EndpointScore{WeightedTokens: new(uint32(1600)), ReusableTokens: 1600}
+
+	match := newLookup(responseWith(1610, 16, result), countedTokens).match(result, 0)
+
+	// 10 tokens are new. With 16 or more, llm-d's sample configuration would disaggregate.
+	if uncached := countedTokens - match.CachedBlockCount()*match.BlockSizeTokens(); uncached != 8 {
+		t.Errorf("got %d uncached tokens, want 8", uncached)
+	}
+}
+
+func TestMatchOfSuspectEngineIsWholeIfItsHalfBeatsEveryTrustedEngine(t *testing.T) {
+	const suspect, exact = kvatlas.Trust_TRUST_SUSPECT, kvatlas.Trust_TRUST_EXACT
+	for name, test := range map[string]struct {
+		otherTrust            kvatlas.Trust
+		otherTokens           uint32
+		wantBlocks, wantOther int
+	}{
+		"all are suspect":          {suspect, 800, 100, 100},
+		"half beats an exact one":  {exact, 160, 100, 10},
+		"half equals an exact one": {exact, 800, 50, 50},
+	} {
+		result := &kvatlas.EndpointScore{Trust: suspect, WeightedTokens: new(uint32(800)), ReusableTokens: 1600}
+		other := &kvatlas.EndpointScore{Trust: test.otherTrust, WeightedTokens: &test.otherTokens}
+		response := responseWith(1600, 16, result)
+		response.Endpoints = append(response.Endpoints, other)
+
+		found := newLookup(response, 1600)
+
+		got, gotOther := found.match(result, 0).MatchBlocks(), found.match(other, 0).MatchBlocks()
+		if got != test.wantBlocks || gotOther != test.wantOther {
+			t.Errorf("%s: got %d and %d blocks, want %d and %d", name, got, gotOther, test.wantBlocks, test.wantOther)
+		}
+	}
+}

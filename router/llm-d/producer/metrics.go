@@ -29,7 +29,7 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 		plugin: name,
 		calls: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "llm_d_epp_kvatlas_calls_total",
-			Help: "Calls of Score, by their gRPC status. After any other than OK, the request is routed without matches.",
+			Help: "Calls of Score, by their gRPC status, or Skipped while no scorer answers. After any other than OK, the request is routed without matches.",
 		}, []string{"code"}),
 		callSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "llm_d_epp_kvatlas_call_duration_seconds",
@@ -63,6 +63,10 @@ func (m *metrics) recordCall(code codes.Code, took time.Duration, unknownEndpoin
 	m.calls.WithLabelValues(code.String()).Inc()
 	m.callSeconds.Observe(took.Seconds())
 	m.unknownEndpoints.Add(float64(unknownEndpoints))
+}
+
+func (m *metrics) recordSkippedCall() {
+	m.calls.WithLabelValues("Skipped").Inc()
 }
 
 // recordPrediction fills the histograms of llm-d's own prefix producers, so that its dashboards keep

@@ -7,20 +7,24 @@ import (
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/plugin"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/requesthandling"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/requesthandling/parsers/openai"
+	parserutil "github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/requesthandling/parsers/util"
 )
 
-// responsesParser is llm-d's parser of OpenAI's APIs, except that it keeps the bytes of a request to
-// /v1/responses. llm-d forwards those bytes, but shows plugins only a map, without the order of its
-// keys. A prompt would then match only up to its first tool.
+// responsesParser is llm-d's parser of OpenAI's APIs, except that it keeps the order of nested keys in
+// a request to /v1/responses, as llm-d does for chats. llm-d's own map sorts them, both for plugins and
+// for the engine if llm-d edits the body. A prompt would then match only up to its first tool.
 type responsesParser struct{ *openai.OpenAIParser }
 
 func (p responsesParser) ParseRequest(
 	ctx context.Context, body []byte, headers map[string]string,
 ) (*requesthandling.ParseResult, error) {
 	result, err := p.OpenAIParser.ParseRequest(ctx, body, headers)
-	if err == nil && result.Body.Responses != nil {
-		result.Body.RawBody = body
+	if err != nil || result.Body.Responses == nil {
+		return result, err
 	}
+
+	fields, err := parserutil.UnmarshalEnvelope(body)
+	result.Body.Payload = requesthandling.PayloadMap(fields)
 	return result, err
 }
 

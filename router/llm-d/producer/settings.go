@@ -2,7 +2,9 @@ package producer
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/plugin"
@@ -55,34 +57,45 @@ func readSettings(decoder *json.Decoder) (settings, error) {
 	return settings{target: target, timeout: timeout, connection: connection}, nil
 }
 
-// checkOtherPlugins refuses a configuration in which llm-d would silently route without the index.
+// checkOtherPlugins refuses a configuration in which a plugin would silently work without the index.
 func (p *producer) checkOtherPlugins() error {
 	isRead := false
 	for name, other := range p.handle.GetAllPluginsWithNames() {
 		if name == p.name.Name {
 			continue
 		}
-		if rival, ok := other.(plugin.ProducerPlugin); ok && p.hasMatchKey(rival.Produces()) {
-			return fmt.Errorf("the plugin %q would overwrite the matches of KVAtlas; remove it", name)
+		if rival, ok := other.(plugin.ProducerPlugin); ok && len(p.keysOfMatches(rival.Produces())) > 0 {
+			return fmt.Errorf("the plugin %q produces prefix cache matches, as KVAtlas does; remove it", name)
 		}
-		// The producer of the load reads matches optionally, which alone routes no request by them.
-		if consumer, ok := other.(plugin.ConsumerPlugin); ok && p.hasMatchKey(consumer.Consumes().Required) {
+
+		consumer, ok := other.(plugin.ConsumerPlugin)
+		if !ok {
+			continue
+		}
+		for _, key := range p.keysOfMatches(consumer.Consumes().Required, consumer.Consumes().Optional) {
+			if !slices.Contains(p.matchKeys[:], key) {
+				return fmt.Errorf("the plugin %q reads other matches than those of KVAtlas; "+
+					"remove every prefixMatchInfoProducerName, or set it to %q", name, p.name.Name)
+			}
 			isRead = true
 		}
 	}
 
 	if !isRead {
-		return fmt.Errorf("no plugin routes by the matches of KVAtlas; add prefix-cache-affinity-filter or "+
-			"prefix-cache-scorer, and remove its prefixMatchInfoProducerName or set that to %q", p.name.Name)
+		return errors.New("no plugin reads the matches of KVAtlas; add prefix-cache-affinity-filter or prefix-cache-scorer")
 	}
 	return nil
 }
 
-func (p *producer) hasMatchKey(keys map[plugin.DataKey]any) bool {
-	for _, key := range p.matchKeys {
-		if _, ok := keys[key]; ok {
-			return true
+// keysOfMatches returns the keys of prefix cache matches, whichever producer they name.
+func (p *producer) keysOfMatches(declarations ...map[plugin.DataKey]any) []plugin.DataKey {
+	var keys []plugin.DataKey
+	for _, declared := range declarations {
+		for key := range declared {
+			if key.WithNonEmptyProducerName(p.name.Name) == p.matchKeys[1] {
+				keys = append(keys, key)
+			}
 		}
 	}
-	return false
+	return keys
 }

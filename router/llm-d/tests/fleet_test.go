@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -38,14 +39,17 @@ type scorer struct {
 	client    kvatlas.ScorerClient
 }
 
-// The flags go to the simulator.
+// The flags go to the simulator. Unless they give a speed, its engines take no time.
 func startFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
+	if !slices.Contains(flags, "--speed") {
+		flags = append(flags, "--speed", "0")
+	}
 	const ranksMax = 2
 	first := freePorts(t, engineCount)
 	modelFolder := newModel(t)
 	f := &fleet{}
 	f.simulator = start(t, "KVATLAS_ENGINE_SIM", append(flags,
-		"--engines", fmt.Sprint(engineCount), "--listen", loopback(first), "--like=v0.32", "--speed=0",
+		"--engines", fmt.Sprint(engineCount), "--listen", loopback(first), "--like=v0.32",
 		"--model", model, "--lora", adapter+"=/adapters/tuned", "--tokenizer", modelFolder+"/tokenizer.json",
 		"--block-size", fmt.Sprint(blockSize),
 		"--events", "bind="+loopback(freePorts(t, engineCount*ranksMax)),

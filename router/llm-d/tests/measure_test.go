@@ -28,7 +28,7 @@ func TestMeasureLatency(t *testing.T) {
 		name   string
 		picker *picker
 	}{
-		{"by load", f.startPicker(t, loadOnly)},
+		{"by load", f.startPicker(t, tokenLoad)},
 		{"llm-d's estimates", f.startPicker(t, affinityFilter)},
 		{"KVAtlas", f.startPicker(t, f.plugin()+affinityFilter)},
 		{"KVAtlas without a scorer", f.startPicker(t, absent+affinityFilter)},
@@ -60,8 +60,9 @@ func TestMeasureLatency(t *testing.T) {
 
 func TestMeasureMemoryOver100000RequestsWithAborts(t *testing.T) {
 	skipUnlessMeasuring(t)
-	const rounds, clients, requestsOfClient = 10, 10, 1000
-	f := startFleet(t, 1)
+	const rounds, clients, requestsOfClient = 10, 50, 200
+	// An engine that takes no time would have finished a stream before its client aborts.
+	f := startFleet(t, 1, "--speed", "1")
 	p := f.startPicker(t, f.plugin()+affinityFilter)
 
 	var heaps []int
@@ -91,7 +92,7 @@ func TestMeasureMemoryOver100000RequestsWithAborts(t *testing.T) {
 	}
 }
 
-// sendOrAbort aborts every tenth request, by turns during its stream and at a random moment before.
+// sendOrAbort aborts every tenth request, by turns during its stream and at a random moment.
 func sendOrAbort(ctx context.Context, p *picker, number int) error {
 	if number%10 != 0 {
 		_, err := chat(newText(60)).send(ctx, p.address)
@@ -100,7 +101,7 @@ func sendOrAbort(ctx context.Context, p *picker, number int) error {
 
 	limit := patience
 	if number%20 == 0 {
-		limit = rand.N(10 * time.Millisecond)
+		limit = rand.N(100 * time.Millisecond)
 	}
 	ctx, abort := context.WithTimeout(ctx, limit)
 	defer abort()

@@ -37,7 +37,7 @@ func TestBurstOnOneDocumentStaysAtOneEngine(t *testing.T) {
 
 func TestAbortedRequestsLeaveNoOpenBlocks(t *testing.T) {
 	t.Parallel()
-	f := startFleet(t, 1)
+	f := startFleet(t, 1, "--speed", "1")
 	p := f.startPicker(t, f.plugin()+disaggregation)
 
 	t.Run("BeforeTheResponse", func(t *testing.T) {
@@ -60,7 +60,8 @@ func TestAbortedRequestsLeaveNoOpenBlocks(t *testing.T) {
 	})
 
 	t.Run("DuringTheStream", func(t *testing.T) {
-		response, err := endlessStream().open(t.Context(), p.address)
+		endless := newChat().with(`"stream": true, "ignore_eos": true, "max_completion_tokens": 200000`)
+		response, err := endless.open(t.Context(), p.address)
 		check(t, err)
 		_, err = response.Body.Read(make([]byte, 1))
 		check(t, err)
@@ -72,9 +73,4 @@ func TestAbortedRequestsLeaveNoOpenBlocks(t *testing.T) {
 
 		p.awaitMetric(t, openBlocks, 0)
 	})
-}
-
-// endlessStream has a longer response than the sockets' buffers hold.
-func endlessStream() request {
-	return newChat().with(`"stream": true, "ignore_eos": true, "max_completion_tokens": 200000`)
 }

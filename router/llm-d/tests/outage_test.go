@@ -10,6 +10,8 @@ import (
 	"time"
 )
 
+const recoveryMax = 10 * time.Second
+
 // load sends new chats without a pause, and fails the test if one of them fails.
 type load struct {
 	answered atomic.Int64
@@ -66,7 +68,7 @@ func TestOutageOfScorersFailsNoRequestAndMatchesReturn(t *testing.T) {
 		{"one scorer frozen", f.scorers[:1], freeze, thaw},
 		{"all scorers frozen", f.scorers, freeze, thaw},
 	} {
-		failedBefore, answeredBefore := p.failedCalls(t), l.answered.Load()
+		failedBefore, skippedBefore, answeredBefore := p.failedCalls(t), p.metric(t, skippedCalls), l.answered.Load()
 		for _, s := range outage.scorers {
 			outage.begin(s)
 		}
@@ -75,17 +77,26 @@ func TestOutageOfScorersFailsNoRequestAndMatchesReturn(t *testing.T) {
 			// Long enough for the picker to give up its connections.
 			time.Sleep(30 * time.Second)
 		}
+		skipped := p.metric(t, skippedCalls) - skippedBefore
 		failed, answered := p.failedCalls(t)-failedBefore, l.answered.Load()-answeredBefore
-		if len(outage.scorers) == len(f.scorers) && failed == 0 {
-			t.Errorf("%s: the metrics show no failed call", outage.name)
+
+		survivors := *f
+		survivors.scorers = f.scorers[len(outage.scorers):]
+		if len(survivors.scorers) > 0 {
+			survivors.awaitMatches(t, p)
+		} else if skipped == 0 {
+			t.Errorf("%s: every request has waited for a call", outage.name)
 		}
 
 		for _, s := range outage.scorers {
 			outage.end(s)
 		}
 		took := f.awaitMatches(t, p)
-		t.Logf("%s: %d requests answered, %d of them without matches; a match %v after the scorers were ready",
-			outage.name, answered, failed, took.Round(time.Millisecond))
+		t.Logf("%s: %d requests answered, %d calls of Score failed, %d of them skipped; a match %v after the scorers were ready",
+			outage.name, answered, failed, skipped, took.Round(time.Millisecond))
+		if *measures && took > recoveryMax {
+			t.Errorf("%s: want a match within %v", outage.name, recoveryMax)
+		}
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 const (
 	calls           = "llm_d_epp_kvatlas_calls_total"
 	goodCalls       = calls + `{code="OK"`
+	skippedCalls    = calls + `{code="Skipped"`
 	openBlocks      = "llm_d_epp_kvatlas_open_blocks"
 	predictedTokens = "llm_d_epp_prefix_predicted_cached_tokens_sum"
 	routedRequests  = "llm_d_epp_prefix_predicted_cached_tokens_count"
@@ -28,6 +29,13 @@ const (
 schedulingProfiles:
 - {name: default, plugins: [{pluginRef: prefix-cache-affinity-filter}, {pluginRef: token-load-scorer}]}`
 
+	// Here no scorer knows the matches, so only the filter can find a cache.
+	affinityFilterAlone = `
+- type: prefix-cache-affinity-filter
+- type: queue-scorer
+schedulingProfiles:
+- {name: default, plugins: [{pluginRef: prefix-cache-affinity-filter}, {pluginRef: queue-scorer}]}`
+
 	// This one names the producer, as configurations for llm-d's own index do.
 	prefixScorer = `
 - {type: prefix-cache-scorer, parameters: {prefixMatchInfoProducerName: kvatlas}}
@@ -35,7 +43,8 @@ schedulingProfiles:
 schedulingProfiles:
 - {name: default, plugins: [{pluginRef: prefix-cache-scorer, weight: 3}, {pluginRef: queue-scorer}]}`
 
-	loadOnly = `
+	// The load leaves out cached tokens if a plugin produces matches. Otherwise this routes by load alone.
+	tokenLoad = `
 - type: inflight-load-producer
 - type: token-load-scorer
 schedulingProfiles:
@@ -54,6 +63,9 @@ schedulingProfiles:
 
 // Only the policy `disaggregation` reads the roles.
 const prefillEngine = engineCount - 1
+
+// llm-d breaks ties in turn, which must not pass for hits.
+var enginesOutOfTurn = []int{1, 1, 0, 2}
 
 // picker is llm-d's endpoint picker with the plugin.
 type picker struct {

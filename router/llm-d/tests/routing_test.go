@@ -25,15 +25,15 @@ func completion(prompt string) request {
 func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 	t.Parallel()
 	f := startFleet(t, 1)
-	p := f.startPicker(t, f.plugin()+affinityFilter)
+	p := f.startPicker(t, f.plugin()+affinityFilterAlone)
 
-	for name, newRequest := range map[string]func(engine int) request{
+	for name, newRequest := range map[string]func(round int) request{
 		"Chat":               func(int) request { return newChat() },
 		"ChatWithTools":      func(int) request { return newChat().with(chatTools) },
 		"ResponsesWithTools": func(int) request { return responsesWithTools() },
 		"Completion":         func(int) request { return completion(fmt.Sprintf("%q", newText(300))) },
-		"TokenIDs": func(engine int) request {
-			return completion("[" + strings.Repeat(fmt.Sprint(100+engine, ","), 200) + "7]")
+		"TokenIDs": func(round int) request {
+			return completion("[" + strings.Repeat(fmt.Sprint(100+round, ","), 200) + "7]")
 		},
 		"MessagesWithTools": func(int) request {
 			r := newChat().with(`"tools": [{"name": "weather", "input_schema": ` + toolSchema + `}]`)
@@ -42,8 +42,8 @@ func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for engine := range engineCount {
-				r := newRequest(engine)
+			for round, engine := range enginesOutOfTurn {
+				r := newRequest(round)
 				f.cache(t, engine, r)
 				p.checkHit(t, r, engine)
 			}
@@ -65,8 +65,8 @@ func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 			f.cache(t, engine, r)
 		}
 
-		for engine, r := range variants {
-			p.checkHit(t, r, engine)
+		for _, engine := range enginesOutOfTurn {
+			p.checkHit(t, variants[engine], engine)
 		}
 		if got, predicted := p.predict(t, plain.with(`"cache_salt": "tenant-b"`)); got.cachedTokens+predicted != 0 {
 			t.Errorf("another salt: got %+v and a prediction of %d tokens, want no hit", got, predicted)
@@ -105,7 +105,7 @@ func TestPrefixScorerPrefersTheLongestMatch(t *testing.T) {
 	p := f.startPicker(t, "\n- {type: openai-parser, name: early}"+f.plugin()+prefixScorer+
 		"\nrequestHandler: {parsers: [{pluginRef: early}]}")
 
-	for longest := range engineCount {
+	for _, longest := range enginesOutOfTurn {
 		beginning, middle := newText(100), newText(100)
 		for engine := range engineCount {
 			f.cache(t, engine, chat(beginning))
@@ -118,6 +118,19 @@ func TestPrefixScorerPrefersTheLongestMatch(t *testing.T) {
 	withTools := responsesWithTools()
 	f.cache(t, 1, withTools)
 	p.checkHit(t, withTools, 1)
+}
+
+func TestTokenLoadScorerFindsAPromptWhoseBodyThePickerEditsAfterTheLookup(t *testing.T) {
+	t.Parallel()
+	f := startFleet(t, 1)
+	p := f.startPicker(t, f.plugin()+tokenLoad+"\nrequestHandler: {propagatePriority: true}")
+
+	for _, engine := range enginesOutOfTurn {
+		for _, r := range []request{newChat().with(chatTools), responsesWithTools()} {
+			f.cache(t, engine, r)
+			p.checkHit(t, r, engine)
+		}
+	}
 }
 
 func TestRanksBehindOnePortCountAsTheBestOfThem(t *testing.T) {
@@ -139,7 +152,7 @@ func TestPrefillIsDisaggregatedUnlessADecodeEngineHoldsThePrompt(t *testing.T) {
 	t.Parallel()
 	f := startFleet(t, 1)
 	p := f.startPicker(t, f.plugin()+disaggregation)
-	checkPrefill := func(t *testing.T, r request, want string) {
+	checkPrefill := func(t *testing.T, p *picker, r request, want string) {
 		t.Helper()
 		if got := p.send(t, r); got.prefill != want || got.engine == prefillEngine {
 			t.Errorf("got %+v, want a decode engine and the prefill %q", got, want)
@@ -147,7 +160,7 @@ func TestPrefillIsDisaggregatedUnlessADecodeEngineHoldsThePrompt(t *testing.T) {
 	}
 	remote := f.engines[prefillEngine]
 
-	t.Run("NewPrompt", func(t *testing.T) { checkPrefill(t, newChat(), remote) })
+	t.Run("NewPrompt", func(t *testing.T) { checkPrefill(t, p, newChat(), remote) })
 
 	// llm-d counts a quarter of the bytes: far more than the first text has tokens, and far fewer than the second.
 	for name, text := range map[string]string{
@@ -157,15 +170,23 @@ func TestPrefillIsDisaggregatedUnlessADecodeEngineHoldsThePrompt(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f.cache(t, 0, chat(text))
 
-			checkPrefill(t, chat(text+" Why?"), "")
-			checkPrefill(t, chat(text+" "+newText(400)), remote)
+			checkPrefill(t, p, chat(text+" Why?"), "")
+			checkPrefill(t, p, chat(text+" "+newText(400)), remote)
 		})
 	}
+
+	// The default timeout exceeds the time that llm-d gives a producer by default.
+	t.Run("WhileTheScorerIsFrozen", func(t *testing.T) {
+		withDefaults := f.startPicker(t, plugin(f.parameters())+disaggregation)
+		f.scorers[0].freeze()
+
+		checkPrefill(t, withDefaults, newChat(), remote)
+	})
 
 	t.Run("WithoutTheIndex", func(t *testing.T) {
 		f.scorers[0].kill()
 
-		checkPrefill(t, newChat(), remote)
-		checkPrefill(t, chat("Hello"), "")
+		checkPrefill(t, p, newChat(), remote)
+		checkPrefill(t, p, chat("Hello"), "")
 	})
 }

@@ -30,9 +30,21 @@ func TestWrongSettingEndsTheStartWithItsCause(t *testing.T) {
 		"ServerWithoutTLS":  {withScorers(`["` + plainServer.Listener.Addr().String() + `"]`), "set insecure: true"},
 		"SecondProducer": {
 			f.plugin() + "\n- type: approx-prefix-cache-producer" + affinityFilter,
-			`"approx-prefix-cache-producer" would overwrite the matches`,
+			`"approx-prefix-cache-producer" produces prefix cache matches`,
 		},
-		"NoConsumer": {f.plugin() + loadOnly, "no plugin routes by the matches of KVAtlas"},
+		"SecondProducerUnderAnotherName": {
+			f.plugin() + "\n- {type: approx-prefix-cache-producer, name: old}" + disaggregation,
+			`"old" produces prefix cache matches`,
+		},
+		"LeftoverProducerName": {
+			f.plugin() + strings.Replace(affinityFilter, "type: inflight-load-producer",
+				"{type: inflight-load-producer, parameters: {prefixMatchInfoProducerName: old}}", 1),
+			`"inflight-load-producer" reads other matches`,
+		},
+		"NoConsumer": {
+			f.plugin() + "\n- type: queue-scorer\nschedulingProfiles: [{name: default, plugins: [{pluginRef: queue-scorer}]}]",
+			"no plugin reads the matches of KVAtlas",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := launchPicker(t, f.engines, test.plugins)

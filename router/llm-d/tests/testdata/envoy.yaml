@@ -10,7 +10,7 @@ static_resources:
           stat_prefix: inference
           route_config:
             response_headers_to_add:
-            - header: {key: x-prefill, value: "%REQ(x-prefiller-host-port)%"}
+            - header: {key: x-prefill, value: "%REQ(x-llm-d-prefiller-host-port)%"}
             virtual_hosts:
             - name: engines
               domains: ["*"]
