@@ -68,7 +68,7 @@ func TestOutageOfScorersFailsNoRequestAndMatchesReturn(t *testing.T) {
 		{"one scorer frozen", f.scorers[:1], freeze, thaw},
 		{"all scorers frozen", f.scorers, freeze, thaw},
 	} {
-		failedBefore, skippedBefore, answeredBefore := p.failedCalls(t), p.metric(t, skippedCalls), l.answered.Load()
+		failedBefore, skippedBefore, answeredBefore := p.unansweredCalls(t), p.metric(t, skippedCalls), l.answered.Load()
 		for _, s := range outage.scorers {
 			outage.begin(s)
 		}
@@ -78,7 +78,7 @@ func TestOutageOfScorersFailsNoRequestAndMatchesReturn(t *testing.T) {
 			time.Sleep(30 * time.Second)
 		}
 		skipped := p.metric(t, skippedCalls) - skippedBefore
-		failed, answered := p.failedCalls(t)-failedBefore, l.answered.Load()-answeredBefore
+		failed, answered := p.unansweredCalls(t)-failedBefore, l.answered.Load()-answeredBefore
 
 		survivors := *f
 		survivors.scorers = f.scorers[len(outage.scorers):]
@@ -92,7 +92,7 @@ func TestOutageOfScorersFailsNoRequestAndMatchesReturn(t *testing.T) {
 			outage.end(s)
 		}
 		took := f.awaitMatches(t, p)
-		t.Logf("%s: %d requests answered, %d calls of Score failed, %d of them skipped; a match %v after the scorers were ready",
+		t.Logf("%s: %d requests answered, %d calls of Score failed, %d skipped; a match %v after the scorers were ready",
 			outage.name, answered, failed, skipped, took.Round(time.Millisecond))
 		if *measures && took > recoveryMax {
 			t.Errorf("%s: want a match within %v", outage.name, recoveryMax)

@@ -12,7 +12,6 @@ import (
 
 const (
 	calls           = "llm_d_epp_kvatlas_calls_total"
-	goodCalls       = calls + `{code="OK"`
 	skippedCalls    = calls + `{code="Skipped"`
 	openBlocks      = "llm_d_epp_kvatlas_open_blocks"
 	predictedTokens = "llm_d_epp_prefix_predicted_cached_tokens_sum"
@@ -188,10 +187,8 @@ func (p *picker) awaitMetric(t *testing.T, series string, want int) {
 	})
 }
 
-func (p *picker) failedCalls(t *testing.T) int {
-	// In this order, a call between the two readings cannot count as failed.
-	all := p.metric(t, calls)
-	return max(0, all-p.metric(t, goodCalls))
+func (p *picker) unansweredCalls(t *testing.T) int {
+	return p.metric(t, calls+`{code="Unavailable"`) + p.metric(t, calls+`{code="DeadlineExceeded"`)
 }
 
 func get(address, path string) (string, error) {
