@@ -47,18 +47,13 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Finding> {
         return Vec::new();
     }
 
-    // A scale-down removes nodes before `store.peers` changes. Two voters have a finding of their own.
-    let may_have_shrunk = voters(status).count() > 1;
-
     let mut found = Vec::new();
     for (id, address) in node.cluster.peers() {
-        let is_member = status.nodes.iter().any(|member| member.node_id == id);
-        let was_removed = node.machine.was_removed(id);
-        if is_member || (was_removed && may_have_shrunk) {
+        if status.nodes.iter().any(|member| member.node_id == id) {
             continue;
         }
 
-        let (seen, first_step) = if was_removed {
+        let (seen, first_step) = if node.machine.was_removed(id) {
             let join = join_command(&format!("{id}={address}"), status);
             (
                 "it was removed from the store",
@@ -282,7 +277,8 @@ fn fix_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
          otherwise correct the DNS record or store.peers"
             .to_owned()
     } else if is_heard(status, member.node_id) {
-        "the node runs; check its CPU and disk, and DNS and the network between the nodes"
+        "the node runs, so do not remove it; check its CPU and disk, and DNS and the network between \
+         the nodes"
             .to_owned()
     } else {
         format!(

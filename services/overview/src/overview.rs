@@ -356,7 +356,7 @@ impl Overview {
                         had_events: evidence.had_events,
                     };
                     let replicas = scorer.scoring().replicas().iter();
-                    gauges.set_lost(
+                    gauges.set_lost_and_outages(
                         &outage,
                         &Vec::from_iter(replicas.map(|replica| replica.name())),
                     );

@@ -59,10 +59,11 @@ async fn add_findings(ask: &ConnectionArgs, url: &str, found: &mut Vec<Finding>)
         }
     };
 
-    // The process may report to the scorers too, whose subjects end with its name.
+    // The process may report to the scorers too, whose subjects end with its name. A finding that has seen
+    // something else may be another process's.
     let is_known = |finding: &&Finding| {
         let mut known = found.iter();
-        known.any(|known| known.subject.starts_with(&finding.subject) && known.is_like(finding))
+        known.any(|known| known.subject.starts_with(&finding.subject) && known.seen == finding.seen)
     };
     let new = of_process.iter().filter(|finding| !is_known(finding));
     let new: Vec<_> = new

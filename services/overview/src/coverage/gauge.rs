@@ -54,7 +54,7 @@ impl CoverageGauges {
     }
 
     /// `stores` has the names of all stores that the scorer follows.
-    pub(crate) fn set_lost(&self, evidence: &OutageEvidence<'_>, stores: &[&str]) {
+    pub(crate) fn set_lost_and_outages(&self, evidence: &OutageEvidence<'_>, stores: &[&str]) {
         self.lost.set(evidence.lost().count() as u64);
 
         let outages = stores.iter().map(|&name| {

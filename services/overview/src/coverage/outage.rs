@@ -46,13 +46,15 @@ impl OutageEvidence<'_> {
             return true;
         }
 
+        // An ingestor without a pool names no cluster, so it may belong to another store.
         let mut reports = Vec::from_iter(self.reports.iter().map(Arc::as_ref));
-        reports.retain(|report| is_own(report.cluster.as_deref()));
+        reports.retain(|report| store.is_none() || report.cluster.as_deref() == store);
 
-        // A deployment may have routes and never any events. A scorer that has started during the
-        // outage has seen no events either, but its store is empty.
-        let has_pool = reports.iter().any(|report| report.cluster.is_some());
-        if !(self.had_events || (endpoints.is_empty() && has_pool)) {
+        // Pickers may write routes and never need events. A scorer that has started during the outage
+        // has seen no events either, but its store is empty.
+        let is_meant_for_events =
+            self.pool.is_none() || reports.iter().any(|report| report.cluster.is_some());
+        if !(self.had_events || (endpoints.is_empty() && is_meant_for_events)) {
             return false;
         }
 

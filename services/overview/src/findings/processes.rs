@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::ScorerLinkState;
-use common_server::finding::{Finding, FindingKind, Level, some_names, text_of_first};
+use common_server::finding::{Finding, FindingKind, Level, Part, some_names, text_of_first};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::onsets::Onsets;
@@ -27,10 +27,12 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
         let name = process.identity().name.as_str();
         let may_be_cut_off = is_node_outside_majority(process, processes);
         for finding in &process.status.process.findings {
-            // A node that is itself cut off misses all others.
+            // A node that is itself cut off misses all others. One of 0.5.0 says so without a kind.
             let misses_members = matches!(
                 finding.kind,
-                FindingKind::StoreNodeAbsent | FindingKind::StoreNoMajority
+                FindingKind::StoreNodeAbsent
+                    | FindingKind::StoreNoMajority
+                    | FindingKind::Unknown(Part::Store)
             );
             if misses_members && may_be_cut_off {
                 continue;
@@ -388,6 +390,11 @@ mod tests {
             let findings = vec![
                 lost_majority("timed out"),
                 Finding {
+                    kind: FindingKind::Unknown(Part::Store),
+                    subject: "of 0.5.0".to_owned(),
+                    ..lost_majority("timed out")
+                },
+                Finding {
                     kind: FindingKind::StoreSlowDisk,
                     subject: "disk".to_owned(),
                     ..lost_majority("slow")
@@ -400,7 +407,7 @@ mod tests {
         assert_eq!(beside(LifecyclePhase::Ready), ["disk (a)"]);
         assert_eq!(
             beside(LifecyclePhase::NotReady),
-            ["majority (a)", "disk (a)"]
+            ["majority (a)", "of 0.5.0 (a)", "disk (a)"]
         );
     }
 

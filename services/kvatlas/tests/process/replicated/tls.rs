@@ -50,16 +50,15 @@ fn shrunken_store_is_a_finding_until_the_command_of_its_fix_has_run() {
         unreachable!()
     };
 
-    let findings = || {
-        let report: Value =
-            serde_json::from_str(&first.process.get("/v1/process").1).expect("JSON");
+    let findings_of = |node: &Node| {
+        let report: Value = serde_json::from_str(&node.process.get("/v1/process").1).expect("JSON");
         let mut findings = report["findings"].as_array().expect("a list").clone();
         findings.retain(|finding| finding["kind"] != "store_slow_disk");
         findings
     };
     let follow_fix = |kind: &str, node: &Node| {
         let finding = wait_for(kind, || {
-            findings()
+            findings_of(first)
                 .into_iter()
                 .find(|finding| finding["kind"] == kind)
         });
@@ -81,11 +80,21 @@ fn shrunken_store_is_a_finding_until_the_command_of_its_fix_has_run() {
     for id in ["3", "2"] {
         let output = cluster.command(&first.address, &["remove", id]);
         assert!(output.status.success(), "{}", text(&output.stderr));
+
+        // Only the leader reports it.
+        let subject = format!("store node {id} ");
+        wait_for("a finding about the removed node", || {
+            let mut findings = [first, second].into_iter().flat_map(findings_of);
+            findings.find(|finding| {
+                finding["kind"] == "store_node_unjoined"
+                    && finding["subject"].to_string().contains(&subject)
+            })
+        });
     }
     follow_fix("store_node_unjoined", second);
     follow_fix("store_two_voters", third);
 
-    wait_for("no finding", || findings().is_empty().then_some(()));
+    wait_for("no finding", || findings_of(first).is_empty().then_some(()));
     let status = cluster.status(&first.address);
     assert_eq!(
         status.to_string().matches(r#""voter":true"#).count(),

@@ -103,17 +103,36 @@ async fn rank_has_departed_only_if_its_engine_tells_its_ranks_without_it() {
     }
 }
 
+#[derive(Default)]
+struct Situation<'a> {
+    index: &'a [EndpointInfo],
+    reports: &'a [Arc<IngestReport>],
+    pickers_pool: Option<&'a PoolListing>,
+    had_events: bool,
+}
+
+impl Situation<'_> {
+    fn has_outage(&self, store: Option<&str>) -> bool {
+        let evidence = OutageEvidence {
+            index: self.index,
+            reports: self.reports,
+            pool: self.pickers_pool,
+            coverage: &EngineCoverage::of(self.index, self.reports, self.pickers_pool),
+            departures: Departures::of(self.reports, self.pickers_pool),
+            had_events: self.had_events,
+        };
+        evidence.has_outage(store)
+    }
+}
+
 async fn has_outage(index: &[EndpointInfo], pool: Option<ListedPool>, had_events: bool) -> bool {
-    let reports = [report_with(pool).await];
-    let evidence = OutageEvidence {
+    let situation = Situation {
         index,
-        reports: &reports,
-        pool: None,
-        coverage: &EngineCoverage::of(index, &reports, None),
-        departures: Departures::of(&reports, None),
+        reports: &[report_with(pool).await],
+        pickers_pool: None,
         had_events,
     };
-    evidence.has_outage(None)
+    situation.has_outage(None)
 }
 
 #[tokio::test]
@@ -140,13 +159,34 @@ async fn silent_store_has_an_outage_unless_a_read_pool_is_empty() {
 }
 
 #[tokio::test]
-async fn scorer_that_has_seen_no_events_has_an_outage_only_with_a_pool_and_without_routes() {
+async fn scorer_that_starts_with_an_empty_store_has_an_outage_unless_only_pickers_have_a_pool() {
     let routed_only = EndpointInfo {
         incarnation: 0,
         ..indexed("c", LISTED)
     };
 
     assert!(has_outage(&[], unread(), false).await);
-    assert!(!has_outage(&[], None, false).await);
+    assert!(has_outage(&[], None, false).await);
     assert!(!has_outage(&[routed_only], unread(), false).await);
+
+    let routing_by_estimates = Situation {
+        reports: &[report_with(None).await],
+        pickers_pool: Some(&picker(&json!({}))),
+        ..Situation::default()
+    };
+    assert!(!routing_by_estimates.has_outage(None));
+}
+
+#[tokio::test]
+async fn idle_engine_at_an_ingestor_without_a_pool_excuses_only_a_single_store() {
+    let mut report = Arc::into_inner(report_with(None).await).unwrap();
+    report.silent_hosts.push("10.0.0.1".parse().unwrap());
+    let situation = Situation {
+        reports: &[Arc::new(report)],
+        had_events: true,
+        ..Situation::default()
+    };
+
+    assert!(!situation.has_outage(None));
+    assert!(situation.has_outage(Some("other")));
 }
