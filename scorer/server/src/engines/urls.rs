@@ -1,5 +1,7 @@
 //! The URLs by which another router knows the engines.
 
+use std::collections::BTreeMap;
+
 use hashbrown::{HashMap, HashSet};
 use proto_api::host_and_port;
 
@@ -18,20 +20,13 @@ impl EngineUrls {
         let mut urls = HashMap::new();
         let mut taken = HashSet::new();
         for membership in [Trusted, Untrusted, Former] {
-            let mut addresses_by_url = HashMap::<_, Vec<_>>::new();
-            for engine in engines.with(membership) {
-                let addresses = addresses_by_url.entry(&engine.location.url).or_default();
-                addresses.push(engine.location.address.to_string());
-            }
-
-            // A host name with several addresses identifies no engine.
             let mut sharing = Vec::new();
-            for (url, addresses) in addresses_by_url {
-                if taken.insert(url)
-                    && let [address] = &addresses[..]
-                {
-                    urls.entry(address.clone())
-                        .or_insert_with(|| Some(url.to_string()));
+            for (url, addresses) in addresses_by_url(engines, membership) {
+                let is_free = taken.insert(url.clone());
+
+                // A host name with several addresses identifies no engine.
+                if is_free && let [address] = &addresses[..] {
+                    urls.entry(address.clone()).or_insert(Some(url));
                 } else {
                     sharing.extend(addresses);
                 }
@@ -54,4 +49,23 @@ impl EngineUrls {
         let listed = self.0.get(&address).cloned().flatten();
         listed.unwrap_or_else(|| format!("http://{address}"))
     }
+}
+
+/// Host names come first, because one pool may list an engine by name and another by address.
+fn addresses_by_url(
+    engines: &DescribedEngines,
+    membership: PoolMembership,
+) -> Vec<(String, Vec<String>)> {
+    let mut by_url = BTreeMap::<_, Vec<_>>::new();
+    for engine in engines.with(membership) {
+        let addresses = by_url.entry(engine.location.url.to_string()).or_default();
+        let address = engine.location.address.to_string();
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+
+    let mut by_url = Vec::from_iter(by_url);
+    by_url.sort_by_key(|(url, addresses)| url.contains(&addresses[0]));
+    by_url
 }

@@ -193,6 +193,7 @@ async fn sgl_router_gets_the_urls_of_every_pool_and_trusted_pools_win() {
     let untrusted = vec![
         engine_at("127.0.0.2:1", "http://renamed:1"),
         engine_at("127.0.0.3:1", "http://trusted:1"),
+        engine_at("127.0.0.4:1", "http://127.0.0.4:1"),
         engine_at("127.0.0.4:1", "http://moved:1"),
     ];
     engines.describe_remote(trusted, untrusted);
