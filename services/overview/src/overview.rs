@@ -84,8 +84,11 @@ pub struct Overview {
 
 impl Overview {
     pub fn new(parts: ProcessComponentHandles) -> Arc<Self> {
-        let has_scorer = parts.scorer.is_some();
-        let coverage_gauges = has_scorer.then(|| CoverageGauges::new(&parts.metrics));
+        let coverage_gauges = parts.scorer.as_ref().map(|scorer| {
+            let replicas = scorer.scoring().replicas().iter();
+            let stores = Vec::from_iter(replicas.map(|replica| replica.name()));
+            CoverageGauges::new(&parts.metrics, &stores)
+        });
 
         Arc::new(Self {
             parts,
@@ -344,9 +347,7 @@ impl Overview {
                     history.note(last_second + 1, &processes, publishers, stats.blocks);
                 }
 
-                if let (Some(gauges), Some(scorer), Some((index, _))) =
-                    (&self.coverage_gauges, scorer, &evidence.index)
-                {
+                if let (Some(gauges), Some((index, _))) = (&self.coverage_gauges, &evidence.index) {
                     let outage = OutageEvidence {
                         index,
                         reports: &evidence.ingestors,
@@ -355,11 +356,7 @@ impl Overview {
                         departures: evidence.departures(),
                         had_events: evidence.had_events,
                     };
-                    let replicas = scorer.scoring().replicas().iter();
-                    gauges.set_lost_and_outages(
-                        &outage,
-                        &Vec::from_iter(replicas.map(|replica| replica.name())),
-                    );
+                    gauges.set_lost_and_outages(&outage);
 
                     // The loss of all ingestors mends no engine.
                     if !evidence.ingestors.is_empty() {

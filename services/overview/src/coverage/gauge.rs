@@ -20,7 +20,8 @@ pub(crate) struct CoverageGauges {
 }
 
 impl CoverageGauges {
-    pub(crate) fn new(metrics: &Metrics) -> Self {
+    /// `stores` has the names of all stores that the scorer follows.
+    pub(crate) fn new(metrics: &Metrics, stores: &[&str]) -> Self {
         let mut registry = Registry::default();
         let missing = registry.declare(
             "kvatlas_scorer_missing_engines",
@@ -31,7 +32,11 @@ impl CoverageGauges {
             "Publishers that no ingestor has contact with, except those that have left their pool",
         );
 
-        let outages = Arc::<Mutex<OutagesByStore>>::default();
+        let labels = stores
+            .iter()
+            .map(|&name| (stores.len() > 1).then(|| name.to_owned()));
+        let outages: OutagesByStore = labels.map(|store| (store, false)).collect();
+        let outages = Arc::new(Mutex::new(outages));
         let scraped = Arc::clone(&outages);
         registry.collect(move |scrape| {
             let gauge = scrape.gauges(
@@ -53,15 +58,12 @@ impl CoverageGauges {
         }
     }
 
-    /// `stores` has the names of all stores that the scorer follows.
-    pub(crate) fn set_lost_and_outages(&self, evidence: &OutageEvidence<'_>, stores: &[&str]) {
+    pub(crate) fn set_lost_and_outages(&self, evidence: &OutageEvidence<'_>) {
         self.lost.set(evidence.lost().count() as u64);
 
-        let outages = stores.iter().map(|&name| {
-            let store = (stores.len() > 1).then_some(name);
-            (store.map(str::to_owned), evidence.has_outage(store))
-        });
-        *self.outages.lock() = outages.collect();
+        for (store, has_outage) in &mut *self.outages.lock() {
+            *has_outage = evidence.has_outage(store.as_deref());
+        }
     }
 
     /// Logs an engine when it goes missing, when the cause changes, and when that ends.
