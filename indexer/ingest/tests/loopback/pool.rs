@@ -11,7 +11,7 @@ use simulator::process::free_port;
 use tokio::time::Instant;
 
 use crate::engine::{Engine, Peers};
-use crate::support::{Rig, bound, connected, eventually, free_address, tcp};
+use crate::support::{Rig, bound, connected, eventually, free_address, publisher, tcp};
 
 fn alone() -> IngestSettings {
     IngestSettings {
@@ -299,7 +299,11 @@ async fn event_port_claimed_by_two_engines_counts_for_neither() {
 
     follow(&rig, &[&false_claim, &true_claim]);
     expect_finding(&rig, FindingKind::SharedSocket).await;
-    rig.expect(&other, Trust::Exact).await;
+    // A reader's trust falls with the next lease, since nobody hears this engine.
+    let stored = || rig.store.cursor(&publisher(&other)).expect("known");
+    let is_reset = || async { stored().next == 0 && stored().trust == Trust::Exact };
+    eventually(is_reset, || format!("a reset of {:?}", stored())).await;
+    assert!(rig.listed(&other).await.is_empty());
     assert_eq!(rig.cursor(&owner), None);
 
     follow(&rig, &[&true_claim]);
