@@ -277,8 +277,7 @@ fn fix_unless_down(status: &ClusterStatus, member: &MemberStatus) -> String {
          otherwise correct the DNS record or store.peers"
             .to_owned()
     } else if is_heard(status, member.node_id) {
-        "the node runs, so do not remove it; check its CPU and disk, and DNS and the network between \
-         the nodes"
+        "the node runs, so keep it; check its CPU and disk, and DNS and the network between the nodes"
             .to_owned()
     } else {
         format!(

@@ -43,8 +43,8 @@ pub struct ModelSection {
     /// The kind of engine that serves the model, `vllm` or `sglang`. Add a version (`vllm 0.23.0`)
     /// to always render prompts as that version does. Otherwise [each engine's version is
     /// detected](tokenization.md#settings-learned-from-the-engines), or the newest known version
-    /// is assumed. The kind also decides whether `AllBlocksCleared` clears the GPU tier (vLLM) or
-    /// all tiers (SGLang).
+    /// is assumed. The kind also decides which tiers [`AllBlocksCleared`](kv-events.md#cache-resets)
+    /// clears.
     pub server: Engine,
     /// Set this if the engines publish a block again when they reuse it, as vLLM does with
     /// `kv_cache_report_mode: full` and SGLang does with FlexKV. One removal event then removes the
