@@ -207,26 +207,43 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
             fix,
         });
     }
-    if !has_lost_majority && voters(status).count() == 2 {
-        found.push(two_voters(status));
+    if !has_lost_majority {
+        found.extend(few_voters(status));
     }
     found
 }
 
-/// A majority of two is both, so this store stops more often than one with a single node.
-fn two_voters(status: &ClusterStatus) -> Finding {
-    Finding {
-        level: Level::Warning,
-        kind: FindingKind::StoreTwoVoters,
-        subject: subject_of_store(voters(status)),
-        seen: "it has two voters, so the loss of either stops the store".to_owned(),
-        expected: "three voters or more".to_owned(),
-        fix: format!(
-            "list a third node in store.peers, and start it. If it was removed earlier, also run {}; \
-             without store.peers, then `kvatlas store promote ID` likewise. See {GUIDE}#add-a-node",
+/// A store of several nodes that cannot lose a voter. With two voters, it stops more often than a store
+/// of a single node, because a majority of two is both.
+fn few_voters(status: &ClusterStatus) -> Option<Finding> {
+    let seen = match voters(status).count() {
+        1 if status.nodes.len() > 1 => {
+            "only one of its nodes votes, so the loss of that one stops the store"
+        }
+        2 => "it has two voters, so the loss of either stops the store",
+        _ => return None,
+    };
+
+    let fix = match status.nodes.iter().find(|member| !member.voter) {
+        Some(learner) => format!(
+            "once node {id} has caught up, run `kvatlas store promote {id} --at {}` {WITH_TLS}",
+            present_address(status),
+            id = learner.node_id
+        ),
+        None => format!(
+            "list a third node in store.peers, and start it. Without store.peers, or if the node was \
+             removed earlier, also run {}. See {GUIDE}#add-a-node",
             join_command("ID=HOST:PORT", status)
         ),
-    }
+    };
+    Some(Finding {
+        level: Level::Warning,
+        kind: FindingKind::StoreFewVoters,
+        subject: subject_of_store(voters(status)),
+        seen: seen.to_owned(),
+        expected: "three voters or more".to_owned(),
+        fix,
+    })
 }
 
 fn join_command(node: &str, status: &ClusterStatus) -> String {
@@ -494,19 +511,32 @@ mod tests {
     }
 
     #[test]
-    fn store_with_exactly_two_voters_is_a_finding_also_beside_a_learner() {
-        for (voter_count, expected) in [
-            (1, vec![]),
-            (2, vec![FindingKind::StoreTwoVoters]),
-            (3, vec![]),
+    fn store_of_several_nodes_is_a_finding_until_three_of_them_vote() {
+        for (node_count, voter_count, command) in [
+            (1, 1, None),
+            (2, 1, Some("store promote 2 --at store-1:7400")),
+            (3, 1, Some("store promote 2 --at store-1:7400")),
+            (
+                2,
+                2,
+                Some("store join --node ID=HOST:PORT --at store-1:7400"),
+            ),
+            (3, 2, Some("store promote 3 --at store-1:7400")),
+            (3, 3, None),
         ] {
             let mut status = status(Some(1), ["", "", ""]);
+            status.nodes.truncate(node_count);
             for learner in &mut status.nodes[voter_count..] {
                 learner.voter = false;
             }
 
-            let kinds = Vec::from_iter(diagnose(&status, &[]).iter().map(|found| found.kind));
-            assert_eq!(kinds, expected, "{voter_count} voters");
+            let found = diagnose(&status, &[]);
+
+            assert_eq!(found.len(), usize::from(command.is_some()), "{found:?}");
+            for (finding, command) in found.iter().zip(command) {
+                assert_eq!(finding.kind, FindingKind::StoreFewVoters);
+                assert!(finding.fix.contains(command), "{}", finding.fix);
+            }
         }
     }
 

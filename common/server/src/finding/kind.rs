@@ -126,8 +126,8 @@ kinds! {
         StoreNodeAbsent = "store_node_absent",
         /// A node of `store.peers` is no member
         StoreNodeUnjoined = "store_node_unjoined",
-        /// The store cannot lose either voter
-        StoreTwoVoters = "store_two_voters",
+        /// A store of several nodes has fewer than three voters
+        StoreFewVoters = "store_few_voters",
         /// Two stores name each other's nodes
         StoreSplitBrain = "store_split_brain",
         /// No node answers at a configured address

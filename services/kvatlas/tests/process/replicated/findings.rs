@@ -1,7 +1,7 @@
 //! Nodes and engines that are away, in logs, in metrics and in `kvatlas doctor`.
 
-use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{free_address, free_port, get, wait_for};
+use loadtest_testbed::{Role, bootstrap};
 use serde_json::json;
 
 use super::cluster::{Cluster, MODEL, engine};
@@ -200,6 +200,26 @@ fn configured_store_nodes_outside_the_membership_are_reported() {
         .set(json!({"store": {"bootstrap": false, "peers": {"2": absent}}}));
     node.start_again();
     node.logged(&format!("store node 2 at {absent}: store.peers names it"));
+}
+
+#[test]
+fn store_forms_without_a_restart_once_a_shared_address_is_corrected() {
+    let mut cluster = Cluster::start(0, &[]);
+    let [mut first, mut second] = [1, 2].map(|id| cluster.prepare_node(id));
+    let corrected = bootstrap([&first, &second]);
+    let shared = &corrected["store"]["peers"]["1"];
+    first.set(json!({"store": {"bootstrap": true, "peers": {"1": shared, "2": shared}}}));
+    second.set(corrected.clone());
+    cluster.add(first);
+    cluster.add(second);
+    let first = &mut cluster.nodes[0].process;
+    first.logged("store_peers_share_address");
+    first.logged("no store is made yet");
+
+    first.server.set(corrected);
+    first.server.write_settings().expect("written");
+
+    first.ready();
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn shrunken_store_is_a_finding_until_the_command_of_its_fix_has_run() {
         });
     }
     follow_fix("store_node_unjoined", second);
-    follow_fix("store_two_voters", third);
+    follow_fix("store_few_voters", third);
 
     wait_for("no finding", || findings_of(first).is_empty().then_some(()));
     let status = cluster.status(&first.address);
