@@ -83,8 +83,6 @@ pub struct MemberFindings {
     reporter: FindingReporter,
     /// The kind and the subject of everything that the last update has found.
     found_before: BTreeSet<(FindingKind, String)>,
-    /// The part of `found_before` that is reported.
-    reported: BTreeSet<(FindingKind, String)>,
     /// Since when nothing has listened at a member's address.
     vacant_since: BTreeMap<NodeId, Instant>,
 }
@@ -103,18 +101,6 @@ impl MemberFindings {
         let found_before =
             std::mem::replace(&mut self.found_before, found.iter().map(id).collect());
         found.retain(|finding| found_before.contains(&id(finding)));
-
-        // The lost majority names each absent node. A node's earlier finding stays, since it is not resolved.
-        if found
-            .iter()
-            .any(|finding| finding.kind == FindingKind::StoreNoMajority)
-        {
-            found.retain(|finding| {
-                finding.kind != FindingKind::StoreNodeAbsent || self.reported.contains(&id(finding))
-            });
-        }
-
-        self.reported = found.iter().map(id).collect();
         self.reporter.set(found);
     }
 
@@ -442,30 +428,6 @@ mod tests {
             let is_listed = current.any(|found| found.subject == "store node 3 at store-3:7400");
             assert_eq!(is_listed, is_found);
         }
-    }
-
-    #[test]
-    fn lost_majority_adds_no_finding_for_each_node_that_it_names() {
-        let mut found = MemberFindings::default();
-        let mut reported_after = |status: ClusterStatus| {
-            found.update(&status, Vec::new());
-            found.update(&status, Vec::new());
-            Vec::from_iter(found.reported.iter().map(|(kind, _)| *kind))
-        };
-        let (majority, absent) = (FindingKind::StoreNoMajority, FindingKind::StoreNodeAbsent);
-
-        assert_eq!(
-            reported_after(status(None, ["refused", "refused", ""])),
-            [majority]
-        );
-        assert_eq!(
-            reported_after(status(Some(3), ["refused", "", ""])),
-            [absent]
-        );
-        assert_eq!(
-            reported_after(status(None, ["refused", "refused", ""])),
-            [majority, absent]
-        );
     }
 
     #[test]

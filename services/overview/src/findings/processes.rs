@@ -26,7 +26,11 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
 
         let name = process.identity().name.as_str();
         let may_be_cut_off = is_node_outside_majority(process, processes);
-        for finding in &process.status.process.findings {
+        let own = &process.status.process.findings;
+        let has_lost_majority = own
+            .iter()
+            .any(|finding| finding.kind == FindingKind::StoreNoMajority);
+        for finding in own {
             // A node that is itself cut off misses all others. One of 0.5.0 says so without a kind.
             let misses_members = matches!(
                 finding.kind,
@@ -35,6 +39,11 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
                     | FindingKind::Unknown(Part::Store)
             );
             if misses_members && may_be_cut_off {
+                continue;
+            }
+
+            // The lost majority names each absent node.
+            if has_lost_majority && finding.kind == FindingKind::StoreNodeAbsent {
                 continue;
             }
 
@@ -343,6 +352,28 @@ mod tests {
         let processes = vec![seeing("a", "broken pipe"), seeing("b", "connection reset")];
 
         assert_eq!(subjects(processes), ["majority (a, b)"]);
+    }
+
+    #[test]
+    fn absent_store_node_is_not_listed_beside_the_lost_majority_that_names_it() {
+        let absent = Finding {
+            level: Level::Warning,
+            kind: FindingKind::StoreNodeAbsent,
+            subject: "node 1".to_owned(),
+            ..lost_majority("refused")
+        };
+        let listed = |findings| {
+            subjects(vec![
+                node("a", LifecyclePhase::NotReady, findings),
+                node("b", LifecyclePhase::NotReady, Vec::new()),
+            ])
+        };
+
+        assert_eq!(listed(vec![absent.clone()]), ["node 1 (a)"]);
+        assert_eq!(
+            listed(vec![absent, lost_majority("refused")]),
+            ["majority (a)"]
+        );
     }
 
     #[test]
