@@ -32,9 +32,9 @@ const SLICE_REQUESTS: u64 = 4;
 const REQUESTS_UNTIL_ESTIMATES: u64 = 100;
 
 /// The share of the next turns' tokens that must be cached, and be predicted as cached. The turns
-/// repeat 96%, but a turn can overtake the KV events of the previous one.
+/// repeat 96%.
 const HIT_RATE_MIN: f64 = 0.8;
-const JUDGED_REQUESTS_MIN: u64 = 128;
+const JUDGED_TURNS: u64 = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouterUnderTest {
@@ -139,27 +139,49 @@ impl ChatWorkload {
         self.prompt_tokens / self.requests
     }
 
-    /// A new gateway may not predict its first hits, so a short run goes on until they weigh little.
+    /// Sends the next request of each connection.
+    async fn send_next(&mut self) -> Result<()> {
+        let traffic = self.traffic;
+        let connections = u64::from(traffic.connections);
+        let number = self.requests / connections;
+        let chats = self
+            .clients
+            .iter_mut()
+            .zip(0..)
+            .map(async |(client, connection)| {
+                chat(client, &traffic.body(connection, number)).await
+            });
+
+        self.prompt_tokens += try_join_all(chats).await?.iter().sum::<u64>();
+        self.requests += connections;
+        Ok(())
+    }
+
+    /// On a fast machine, the measured turns overtake the KV events of their whole conversation. So the
+    /// predictions are judged on further turns, which wait for the events.
     async fn verify_hits(&mut self) -> Result<()> {
-        loop {
-            let metrics = self.server.metrics().await?;
-            let growth = |name| metrics.sum(name, &[]) - self.metrics_before.sum(name, &[]);
-
-            let tokens = growth("kvatlas_epp_prompt_tokens_total");
-            let cached = growth("kvatlas_epp_prompt_cached_tokens_total");
-            let predicted = growth("kvatlas_epp_predicted_cached_tokens_total");
-            let expected = HIT_RATE_MIN * tokens;
-            if cached.min(predicted) > expected {
-                return Ok(());
-            }
-
-            ensure!(
-                self.requests < JUDGED_REQUESTS_MIN * u64::from(self.traffic.connections),
-                "of {tokens} prompt tokens, {cached} were cached and {predicted} were predicted, \
-                 expected more than {expected:.0}"
-            );
-            self.run_slice().await?;
+        let after_slices = self.server.metrics().await?;
+        for _ in 0..JUDGED_TURNS {
+            wait_for_events(&self.server, &self.engines).await?;
+            self.send_next().await?;
         }
+
+        let metrics = self.server.metrics().await?;
+        for (name, before) in [
+            (
+                "kvatlas_epp_prompt_cached_tokens_total",
+                &self.metrics_before,
+            ),
+            ("kvatlas_epp_predicted_cached_tokens_total", &after_slices),
+        ] {
+            let growth = |name| metrics.sum(name, &[]) - before.sum(name, &[]);
+            let hit_rate = growth(name) / growth("kvatlas_epp_prompt_tokens_total");
+            ensure!(
+                hit_rate > HIT_RATE_MIN,
+                "{name} is {hit_rate:.3} of the prompt tokens, expected more than {HIT_RATE_MIN}"
+            );
+        }
+        Ok(())
     }
 }
 
@@ -169,22 +191,9 @@ impl BenchmarkSubject for ChatWorkload {
     }
 
     async fn run_slice(&mut self) -> Result<u64> {
-        let connections = u64::from(self.traffic.connections);
         let before = self.requests;
-
         while self.requests - before < SLICE_REQUESTS {
-            let traffic = self.traffic;
-            let number = self.requests / connections;
-            let chats = self
-                .clients
-                .iter_mut()
-                .zip(0..)
-                .map(async |(client, connection)| {
-                    chat(client, &traffic.body(connection, number)).await
-                });
-
-            self.prompt_tokens += try_join_all(chats).await?.iter().sum::<u64>();
-            self.requests += connections;
+            self.send_next().await?;
         }
         Ok(self.requests - before)
     }
