@@ -18,6 +18,15 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
         return only.status.process.findings.clone();
     }
 
+    // Behind a store without a majority, processes wait for the same cause, whatever their last error was.
+    let is_store_down = processes
+        .present()
+        .any(|process| has_lost_majority(process) && !is_node_outside_majority(process, processes));
+    let is_like = |one: &Finding, other: &Finding| {
+        let both_wait = [one.kind, other.kind] == [FindingKind::NotReady; 2];
+        one.subject == other.subject && (one.is_like(other) || (is_store_down && both_wait))
+    };
+
     let mut shared: Vec<(Vec<&Finding>, Vec<&str>)> = Vec::new();
     for process in processes.present() {
         if is_in_rollout(process, processes) {
@@ -26,11 +35,7 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
 
         let name = process.identity().name.as_str();
         let may_be_cut_off = is_node_outside_majority(process, processes);
-        let own = &process.status.process.findings;
-        let has_lost_majority = own
-            .iter()
-            .any(|finding| finding.kind == FindingKind::StoreNoMajority);
-        for finding in own {
+        for finding in &process.status.process.findings {
             // A node that is itself cut off misses all others. One of 0.5.0 says so without a kind.
             let misses_members = matches!(
                 finding.kind,
@@ -43,15 +48,13 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
             }
 
             // The lost majority names each absent node.
-            if has_lost_majority && finding.kind == FindingKind::StoreNodeAbsent {
+            if finding.kind == FindingKind::StoreNodeAbsent && has_lost_majority(process) {
                 continue;
             }
 
-            let same = shared.iter_mut().find(|(alike, names)| {
-                alike[0].subject == finding.subject
-                    && alike[0].is_like(finding)
-                    && !names.contains(&name)
-            });
+            let same = shared
+                .iter_mut()
+                .find(|(alike, names)| is_like(alike[0], finding) && !names.contains(&name));
             match same {
                 Some((alike, names)) => {
                     alike.push(finding);
@@ -126,6 +129,11 @@ fn is_node_outside_majority(process: &ClusterProcess, processes: &Processes) -> 
     process.identity().role == "store"
         && process.state != ProcessState::Ready
         && has_ready_replica(process, processes)
+}
+
+fn has_lost_majority(process: &ClusterProcess) -> bool {
+    let mut own = process.status.process.findings.iter();
+    own.any(|finding| finding.kind == FindingKind::StoreNoMajority)
 }
 
 fn has_ready_replica(process: &ClusterProcess, processes: &Processes) -> bool {
@@ -393,6 +401,30 @@ mod tests {
         ];
 
         assert_eq!(subjects(processes), ["majority (a)", "majority (b, c)"]);
+    }
+
+    #[test]
+    fn processes_that_wait_for_a_lost_majority_are_listed_once_whatever_their_last_errors() {
+        let waiting = |name, seen| {
+            let finding = Finding {
+                kind: FindingKind::NotReady,
+                subject: "ingestor".to_owned(),
+                ..lost_majority(seen)
+            };
+            node(name, LifecyclePhase::NotReady, vec![finding])
+        };
+
+        let processes = vec![
+            node(
+                "a",
+                LifecyclePhase::NotReady,
+                vec![lost_majority("no leader")],
+            ),
+            waiting("b", "connection reset"),
+            waiting("c", "connection closed"),
+        ];
+
+        assert_eq!(subjects(processes), ["majority (a)", "ingestor (b, c)"]);
     }
 
     #[test]
