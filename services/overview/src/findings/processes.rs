@@ -18,10 +18,10 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
         return only.status.process.findings.clone();
     }
 
-    // Behind a store without a majority, processes wait for the same cause, whatever their last error was.
     let is_store_down = processes
         .present()
         .any(|process| has_lost_majority(process) && !is_node_outside_majority(process, processes));
+    // Behind a store without a majority, processes wait for the same cause, whatever their last error was.
     let is_like = |one: &Finding, other: &Finding| {
         let both_wait = [one.kind, other.kind] == [FindingKind::NotReady; 2];
         one.subject == other.subject && (one.is_like(other) || (is_store_down && both_wait))
@@ -48,7 +48,7 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
             }
 
             // The lost majority names each absent node.
-            if finding.kind == FindingKind::StoreNodeAbsent && has_lost_majority(process) {
+            if is_store_down && finding.kind == FindingKind::StoreNodeAbsent {
                 continue;
             }
 
@@ -370,18 +370,15 @@ mod tests {
             subject: "node 1".to_owned(),
             ..lost_majority("refused")
         };
-        let listed = |findings| {
+        let beside = |findings| {
             subjects(vec![
-                node("a", LifecyclePhase::NotReady, findings),
-                node("b", LifecyclePhase::NotReady, Vec::new()),
+                node("a", LifecyclePhase::NotReady, vec![absent.clone()]),
+                node("b", LifecyclePhase::NotReady, findings),
             ])
         };
 
-        assert_eq!(listed(vec![absent.clone()]), ["node 1 (a)"]);
-        assert_eq!(
-            listed(vec![absent, lost_majority("refused")]),
-            ["majority (a)"]
-        );
+        assert_eq!(beside(Vec::new()), ["node 1 (a)"]);
+        assert_eq!(beside(vec![lost_majority("refused")]), ["majority (b)"]);
     }
 
     #[test]
