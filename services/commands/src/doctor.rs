@@ -287,17 +287,14 @@ fn format_finding(finding: &Finding) -> String {
         Level::Warning => "warning",
         Level::Error => "error",
     };
-    let kind = finding
-        .kind
-        .name()
-        .map(|name| format!("  kind:     {name}\n"));
+    let kind = finding.kind.name().map(|name| format!(" [{name}]"));
     format!(
-        "{level}: {}\n  seen:     {}\n  expected: {}\n  fix:      {}\n{}\n",
+        "{level}: {}\n  seen:     {}{}\n  expected: {}\n  fix:      {}\n\n",
         escaped(&finding.subject),
         escaped(&finding.seen),
+        kind.unwrap_or_default(),
         escaped(&finding.expected),
-        escaped(&finding.fix),
-        kind.unwrap_or_default()
+        escaped(&finding.fix)
     )
 }
 
@@ -321,12 +318,10 @@ mod tests {
 
     #[test]
     fn doctor_prints_a_known_kind_and_other_findings_as_0_5_0_did() {
-        let as_0_5_0 = "error: s\n  seen:     a\n  expected: b\n  fix:      c\n";
-
-        for (kind, last_line) in [
-            (Some("store_full"), "  kind:     store_full\n"),
-            (Some("store_on_fire"), ""),
-            (None, ""),
+        for (kind, seen) in [
+            (Some("store_full"), "a [store_full]"),
+            (Some("store_on_fire"), "a"),
+            (None, "a"),
         ] {
             let mut finding = json!({"level": "error", "part": "store", "subject": "s", "seen": "a",
                 "expected": "b", "advice": "c"});
@@ -337,7 +332,8 @@ mod tests {
             let answer: FindingsAnswer = serde_json::from_value(answer).unwrap();
 
             let text = as_text(&answer, &answer.findings);
-            assert_eq!(text, format!("{as_0_5_0}{last_line}\n1 finding\n"));
+            let finding = format!("error: s\n  seen:     {seen}\n  expected: b\n  fix:      c\n");
+            assert_eq!(text, format!("{finding}\n1 finding\n"));
         }
     }
 
