@@ -26,6 +26,7 @@ class Means:
         # All by column. The mean of some seeds could not be compared with the other columns, and is left out.
         self.flaws: dict[str, list[str]] = {}
         self.tokens: dict[str, float] = {}
+        self.ttft_seconds: dict[str, float] = {}
         self.seconds: dict[str, float] = {}
         self.results: dict[str, list[Result]] = {}
         for column in by_seed[0]:
@@ -35,6 +36,7 @@ class Means:
             results = [result for run in runs if (result := run.result())]
             if len(results) == len(runs):
                 self.tokens[column] = fmean(result.computed_tokens for result in results)
+                self.ttft_seconds[column] = fmean(result.ttft_seconds for result in results)
                 self.seconds[column] = fmean(result.response_seconds for result in results)
                 self.results[column] = results
 
@@ -104,7 +106,7 @@ def gateway_table(rows: list[Row], has_baseline: bool) -> str:
 
 
 def caller_table(rows: list[Row]) -> str:
-    figure_headings = ["tokens", "/ events", "response, s", "/ events", "/ load"]
+    figure_headings = ["tokens", "/ events", "TTFT, s", "/ events", "response, s", "/ events", "/ load"]
     lines = [["cell", "caller", *figure_headings, "exact", "too high", "too low", "slowdown", "verdict"]]
     for row in rows:
         for caller in ("events", *row.cell.callers):
@@ -114,7 +116,7 @@ def caller_table(rows: list[Row]) -> str:
             verdict = "" if caller == "events" else row.verdict(caller)
             lines.append([row.cell.name, caller, *figures, *shares, str(row.slowdown), verdict])
 
-    legend = "Each way of calling: thousands of computed tokens, the mean response time, and the predicted hits."
+    legend = "Each way of calling: thousands of computed tokens, mean times, and the predicted hits."
     return markdown(legend, lines)
 
 
@@ -123,7 +125,9 @@ def caller_figures(row: Row, caller: str) -> list[str]:
         return f"{values[caller] / values[reference]:.3f}" if reference in values else "-"
 
     tokens = [f"{row.tokens[caller] / 1000:,.0f}", ratio(row.tokens, "events")]
-    return [*tokens, f"{row.seconds[caller]:.2f}", ratio(row.seconds, "events"), ratio(row.seconds, "load")]
+    ttft = [f"{row.ttft_seconds[caller]:.3f}", ratio(row.ttft_seconds, "events")]
+    response = [f"{row.seconds[caller]:.2f}", ratio(row.seconds, "events"), ratio(row.seconds, "load")]
+    return [*tokens, *ttft, *response]
 
 
 def prediction_shares(by_seed: list[Predictions]) -> list[str]:
