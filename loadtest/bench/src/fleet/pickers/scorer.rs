@@ -239,6 +239,13 @@ impl PrefixLookupResult {
             * self.block_tokens
     }
 
+    /// An engine's result with `weighted_tokens`, which only schedulers read. It has no address.
+    pub(crate) fn weighted_row(&self, engine: usize) -> v1::EndpointScore {
+        let row = self.row("", self.held[engine]);
+        let weighted_hit = row.score * f64::from(self.prompt_tokens);
+        row.weighted(weighted_hit)
+    }
+
     fn into_response(
         self,
         pool: &Pool,
@@ -310,7 +317,20 @@ mod tests {
     use super::*;
     use crate::fleet::pickers::RouterDeploymentSetup;
 
-    /// The answer about hybrid engines with these hits and attention blocks. Blocks have 100 tokens.
+    /// Of a hybrid model, and 40 blocks of 100 tokens.
+    fn lookup(held: Vec<CachedPrefixBlocks>) -> PrefixLookupResult {
+        PrefixLookupResult {
+            prompt_tokens: 4_000,
+            block_tokens: 100,
+            blocks: 40,
+            keys: Vec::new(),
+            is_hybrid: true,
+            held,
+            at_peers: Vec::new(),
+        }
+    }
+
+    /// The answer about engines with these hits and attention blocks.
     fn answer(engines: &[(u32, u32)], best_holders: Option<usize>) -> v1::ScoreResponse {
         let held = engines
             .iter()
@@ -319,15 +339,6 @@ mod tests {
                 attention,
                 ..CachedPrefixBlocks::default()
             });
-        let lookup = PrefixLookupResult {
-            prompt_tokens: 4_000,
-            block_tokens: 100,
-            blocks: 40,
-            keys: Vec::new(),
-            is_hybrid: true,
-            held: held.collect(),
-            at_peers: Vec::new(),
-        };
 
         let pool = Pool::new(&RouterDeploymentSetup::new(engines.len(), 1, 0), 0);
         let best_holders = best_holders.map(|count| BestHoldersQuery {
@@ -335,7 +346,7 @@ mod tests {
             count,
             seed: 1,
         });
-        lookup.into_response(&pool, best_holders)
+        lookup(held.collect()).into_response(&pool, best_holders)
     }
 
     fn listed(response: &v1::ScoreResponse) -> Vec<usize> {
@@ -358,6 +369,20 @@ mod tests {
         };
         assert_eq!(figures(&response.endpoints[0]), (2_000, 10, 1_000, 0.25));
         assert_eq!(figures(&response.endpoints[1]), (3_000, 0, 0, 0.0));
+    }
+
+    #[test]
+    fn weighted_tokens_discount_the_cpu_tier_and_attention_only_blocks() {
+        let held = CachedPrefixBlocks {
+            on_gpu: 10,
+            in_tier: 20,
+            routed: 0,
+            attention: 30,
+        };
+
+        let row = lookup(vec![held]).weighted_row(0);
+
+        assert_eq!(row.weighted_tokens, Some(1_000 + 800 + 900));
     }
 
     #[test]

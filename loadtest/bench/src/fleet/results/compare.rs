@@ -11,6 +11,7 @@ use crate::Report;
 use crate::fleet::replay::replay;
 use crate::fleet::replay::setup::{ClientOptions, PickerOptions, ReplaySetup};
 use crate::fleet::routers::rivals::{RivalRouter, RivalRoutingPolicy};
+use crate::fleet::routers::rule::{self, RuleRouter};
 use crate::fleet::routers::shipped::ShippedRouter;
 use crate::fleet::traffic::trace::Trace;
 
@@ -44,6 +45,9 @@ pub(crate) struct ComparisonOptions {
     /// With a trace: leaves the rivals out, which take most of the time.
     #[arg(long)]
     no_rivals: bool,
+    /// With a trace: the only rival is the guide's rule for schedulers that call Score.
+    #[arg(long, conflicts_with = "no_rivals")]
+    rule_only: bool,
     /// With a trace: also measures KVAtlas with these changes, one at a time. Without a value, with all.
     #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., require_equals = true)]
     variants: Option<Vec<KvatlasVariant>>,
@@ -122,6 +126,8 @@ pub(crate) struct Comparison {
     /// KVAtlas with one setting changed, by the name of the change.
     pub(crate) variants: Vec<(&'static str, Figures)>,
     pub(crate) rivals: Vec<(RivalRoutingPolicy, Figures)>,
+    /// The guide's rule is KVAtlas's own, so it never counts as the best rival.
+    pub(crate) rule: Option<Figures>,
 }
 
 impl Comparison {
@@ -149,11 +155,18 @@ impl Comparison {
         }
 
         // The rivals choose only one engine for a request.
-        let rivals = if contest.no_rivals || setup.conditions.prefill_engines > 0 {
-            Vec::new()
-        } else {
+        let has_rivals = !contest.no_rivals && setup.conditions.prefill_engines == 0;
+        let rivals = if has_rivals && !contest.rule_only {
             tuned_rivals(trace, setup, seeds)
+        } else {
+            Vec::new()
         };
+        let rule = has_rivals.then(|| {
+            mean_of(setup, seeds, |setup| {
+                replay(trace, setup, &mut RuleRouter::new(trace, setup))
+            })
+        });
+
         Ok(Self {
             ours: ours(trace, setup, seeds),
             setting: match setup.pickers.no_events {
@@ -162,17 +175,19 @@ impl Comparison {
             },
             variants,
             rivals,
+            rule,
         })
     }
 
-    /// The variants and the rivals, with their names.
+    /// The variants, the rivals and the guide's rule, with their names.
     pub(crate) fn others(&self) -> impl Iterator<Item = (&'static str, &Figures)> {
         let variants = self.variants.iter().map(|(name, figures)| (*name, figures));
         let rivals = self
             .rivals
             .iter()
             .map(|(rival, figures)| (rival.name(), figures));
-        variants.chain(rivals)
+        let rule = self.rule.iter().map(|figures| (rule::NAME, figures));
+        variants.chain(rivals).chain(rule)
     }
 
     /// A variant or a rival, if it was measured.
@@ -223,6 +238,9 @@ impl Comparison {
         }
         for (rival, figures) in &self.rivals {
             add(rival.name(), &format!("{rival:?}"), figures);
+        }
+        if let Some(figures) = &self.rule {
+            add(rule::NAME, "defaults", figures);
         }
 
         let estimates = KvatlasVariant::NoEvents.name();
@@ -293,8 +311,34 @@ fn mean_of(
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
     use super::*;
+    use crate::fleet::engines::models::EngineModel;
     use crate::fleet::results::summary::tests::row;
+    use crate::fleet::tests::{agents, setup};
+    use crate::fleet::traffic::trace::ArrivalTiming;
+
+    #[test]
+    fn comparison_has_the_guide_rule_unless_rivals_are_left_out() {
+        let trace = agents(2, 2, 512, ArrivalTiming::Sessions);
+        let setup = setup(EngineModel::Base, 160_000, 2.0);
+        let policies = |flags: &[&str]| {
+            let command = ComparisonOptions::augment_args(clap::Command::new("fleet"));
+            let given = command.no_binary_name(true).get_matches_from(flags);
+            let options = ComparisonOptions::from_arg_matches(&given).unwrap();
+            let comparison = Comparison::measure(&trace, &setup, &[1], &options).unwrap();
+            Vec::from_iter(comparison.others().map(|(name, _)| name))
+        };
+
+        let all = policies(&[]);
+        assert!(
+            all.contains(&rule::NAME) && all.contains(&"llm-d"),
+            "{all:?}"
+        );
+        assert_eq!(policies(&["--rule-only"]), [rule::NAME]);
+        assert!(policies(&["--no-rivals"]).is_empty());
+    }
 
     #[test]
     fn comparison_fails_if_kv_events_lose_to_estimates_beyond_the_spread() {

@@ -7,13 +7,14 @@ use super::compare::{Comparison, KvatlasVariant};
 use super::figures::LatencyMetric;
 use crate::Report;
 use crate::fleet::routers::rivals::RivalRoutingPolicy;
+use crate::fleet::routers::rule;
 
 const COLUMNS: [&str; 5] = ["rows", "policy", "TTFT mean", "TTFT P90", "response"];
 
 /// What KVAtlas is compared with.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Baseline {
-    /// In each row and for each latency, the rival that is best at that latency.
+    /// In each row and for each latency, the published rival that is best at that latency.
     BestRival,
     /// A rival or a variant of KVAtlas, by its name.
     Policy(&'static str),
@@ -78,8 +79,8 @@ impl ComparisonGroup {
     }
 }
 
-/// KVAtlas without events, the best rival and round robin in each group, and then every policy in all rows.
-/// `None` if KVAtlas was measured alone.
+/// KVAtlas without events, the best rival, round robin and the guide's rule in each group, and then every
+/// policy in all rows. `None` if KVAtlas was measured alone.
 pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
     let all = ComparisonGroup::union(groups);
     let policies = all.rows.iter().flat_map(Comparison::others);
@@ -96,6 +97,7 @@ pub(crate) fn report(groups: &[ComparisonGroup]) -> Option<Report> {
         );
         group.add_to(&mut report, Baseline::BestRival);
         group.add_to(&mut report, Baseline::round_robin());
+        group.add_to(&mut report, Baseline::Policy(rule::NAME));
     }
 
     all.add_to(&mut report, Baseline::BestRival);
@@ -124,6 +126,7 @@ pub(crate) mod tests {
                 (RivalRoutingPolicy::Mooncake, figures(mooncake)),
                 (RivalRoutingPolicy::RoundRobin, figures(round_robin)),
             ],
+            rule: None,
         }
     }
 
@@ -142,5 +145,19 @@ pub(crate) mod tests {
         assert_eq!(percent(Baseline::round_robin()), Some(200));
         assert_eq!(percent(Baseline::Policy("Mooncake")), Some(300));
         assert_eq!(percent(Baseline::Policy("Preble")), None);
+    }
+
+    #[test]
+    fn summary_never_takes_the_guide_rule_as_the_best_rival() {
+        let mut comparison = row(1.0, 2.0, 8.0);
+        comparison.rule = Some(comparison.ours);
+        let group = ComparisonGroup {
+            name: "chats",
+            rows: vec![comparison],
+        };
+        let multiple = |baseline| group.multiple(baseline, LatencyMetric::TtftMean);
+
+        assert_eq!(multiple(Baseline::Policy(rule::NAME)), Some(1.0));
+        assert_eq!(multiple(Baseline::BestRival).map(f64::round), Some(2.0));
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 1.0)]
     load_factor: f64,
     /// Writes a bar chart of the mean time to first token to this SVG file.
-    #[arg(long, value_name = "FILE", conflicts_with = "no_rivals")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["no_rivals", "rule_only"])]
     chart: Option<PathBuf>,
     #[command(flatten)]
     contest: ComparisonOptions,
