@@ -140,6 +140,8 @@ gives "$peer,provider=istio,frontEnd=gateway" 'Clients use' '!WARNING'
 gives 'config.epp.peers[0].name=b,provider=agentgateway' WARNING 'Set frontEnd=gateway'
 gives provider=envoy-gateway '1,024 concurrent requests' 'single point of failure'
 gives provider=envoy-gateway,size=replicated '1,024 concurrent requests' '!single point of failure'
+gives provider=envoy-gateway,httpRoute.create=true 'kind: BackendTrafficPolicy' 'mergeType: StrategicMerge'
+gives provider=ack,httpRoute.create=true 'kind: BackendTrafficPolicy' '!mergeType'
 gives provider=nginx "takes only the engine's address" "ignores the picker's refusals"
 gives pool.annotations.export=true 'annotations: {"export":"true"}'
 gives fleet=null,gateway=null 'failureMode: FailOpen'

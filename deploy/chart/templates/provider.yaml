@@ -52,5 +52,10 @@ metadata:
 spec:
   targetRefs:
   - {group: gateway.networking.k8s.io, kind: HTTPRoute, name: {{ $pool }}}
+  {{- /* ACK's version of the CRD may lack the field. */}}
+  {{- if eq .Values.provider "envoy-gateway" }}
+  # Otherwise this policy would replace the Gateway's, with its rate limits and retries.
+  mergeType: StrategicMerge
+  {{- end }}
   circuitBreaker: {maxConnections: 16384, maxPendingRequests: 16384, maxParallelRequests: 16384}
 {{- end }}
