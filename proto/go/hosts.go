@@ -108,12 +108,12 @@ func parseHost(entry string) (*listedHost, error) {
 			return &listedHost{name: name, port: port}, nil
 		}
 	}
-	return nil, fmt.Errorf("kvatlas: found the address %q; expected HOST:PORT, such as qwen-scorer.default.svc:50051", entry)
+	return nil, fmt.Errorf("kvatlas: found the address %q; expected HOST:PORT, such as kvatlas-scorer.default.svc:50051", entry)
 }
 
-// Target returns the target for [grpc.NewClient] that names these servers, each as HOST:PORT.
-// A name stands for all its addresses, and is looked up every two seconds. The connection needs
-// [DialOptions].
+// Target returns the target for [grpc.NewClient] that names these servers, each as HOST:PORT or
+// dns:///HOST:PORT. A name stands for all its addresses, and is looked up every two seconds. The
+// connection needs [DialOptions].
 func Target(servers ...string) (string, error) {
 	if len(servers) == 0 {
 		return "", errors.New("kvatlas: found no address; expected at least one HOST:PORT")
@@ -121,7 +121,7 @@ func Target(servers ...string) (string, error) {
 
 	var entries []string
 	for _, server := range servers {
-		host, err := parseHost(server)
+		host, err := parseHost(strings.TrimPrefix(strings.TrimSpace(server), "dns:///"))
 		if err != nil {
 			return "", err
 		}

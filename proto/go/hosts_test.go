@@ -18,6 +18,15 @@ func TestTargetNamesUnusableAddress(t *testing.T) {
 	}
 }
 
+func TestTargetTakesTheAddressThatTheChartPrints(t *testing.T) {
+	target, err := Target("dns:///kvatlas-scorer.default.svc:50051")
+	check(t, err)
+
+	if target != "hosts:kvatlas-scorer.default.svc:50051" {
+		t.Errorf("the target is %q", target)
+	}
+}
+
 func TestTargetReachesEveryListedServer(t *testing.T) {
 	first, second := startMock(t), startMock(t)
 	_, port, _ := net.SplitHostPort(second.address)

@@ -70,7 +70,8 @@ scheduler-token: ask token schedulers
 {{- end }}
 {{- range list "epp" "pick" "scorer" "ingestor" }}
 {{- $host := printf "%s-%s" $name . }}
-{{- $hosts = concat $hosts (list $host (printf "%s.%s.svc" $host $.Release.Namespace)) }}
+{{- $service := printf "%s.%s.svc" $host $.Release.Namespace }}
+{{- $hosts = concat $hosts (list $host $service (printf "%s.cluster.local" $service)) }}
 {{- end }}
 {{- $own := genSignedCert (printf "%s.kvatlas" $name) (list "127.0.0.1") $hosts 3650 $authority }}
 {{- $clients := dict "token" "administer token operators" "metrics-token" "ask token metrics" }}

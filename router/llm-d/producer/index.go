@@ -82,7 +82,8 @@ func checkAccess(ctx context.Context, scorer kvatlas.ScorerClient) error {
 		log.FromContext(ctx).Info("Connected to KVAtlas")
 		return nil
 	case codes.Unauthenticated, codes.PermissionDenied:
-		return fmt.Errorf("a scorer refuses the picker: %w; set tokenFile to a token with the permission `ask`", err)
+		return fmt.Errorf("a scorer refuses the picker: %w; set tokenFile to a token with the permission `ask`. "+
+			"For a service account's token, add NAMESPACE/NAME of that account to access.serviceAccounts in KVAtlas's chart", err)
 	case codes.Unimplemented:
 		return fmt.Errorf("the server is no scorer: %w; set scorers to their gRPC port, by default 50051", err)
 	}
