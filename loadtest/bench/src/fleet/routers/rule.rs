@@ -176,7 +176,10 @@ impl GuideRule {
 
     /// Continues each engine's match through the keys of its open requests.
     fn candidates<'p>(&self, prompt: &'p RulePrompt) -> Vec<RuleCandidate<'p>> {
-        let loads = prompt.matches.iter().map(|it| self.engines[it.engine].load);
+        let loads = prompt
+            .matches
+            .iter()
+            .map(|scored| self.engines[scored.engine].load);
         let lowest_load = loads.min().expect("an engine is ready");
         let usual_load = USUAL_LOAD_FACTOR * f64::from(lowest_load);
 
@@ -238,11 +241,18 @@ impl GuideRule {
 fn skip_busy(candidates: &mut Vec<RuleCandidate<'_>>) {
     let most_worth = candidates.iter().map(|candidate| candidate.worth).max();
     let is_best = |candidate: &RuleCandidate<'_>| Some(candidate.worth) == most_worth;
-    let has_one_best = candidates.iter().filter(|it| is_best(it)).count() == 1;
+    let has_one_best = candidates
+        .iter()
+        .filter(|candidate| is_best(candidate))
+        .count()
+        == 1;
 
-    candidates.retain(|candidate| match has_one_best && is_best(candidate) {
-        true => candidate.excess <= BEST_ENGINE_EXCESS_MAX,
-        false => candidate.excess <= EXCESS_MAX,
+    candidates.retain(|candidate| {
+        if has_one_best && is_best(candidate) {
+            candidate.excess <= BEST_ENGINE_EXCESS_MAX
+        } else {
+            candidate.excess <= EXCESS_MAX
+        }
     });
 }
 
