@@ -27,7 +27,9 @@ class Configuration:
     scorers: list[str]
 
     def document(self) -> Json:
-        plugins = [plugin("file-discovery", path=str(self.endpoints_file)), *self._prefix_producers()]
+        # llm-d adds this filter to every profile. It drops engines with stale metrics, so it needs the run's clock.
+        detector = plugin("utilization-detector", metricsStalenessThreshold=f"{200 * self.run.slowdown}ms")
+        plugins = [plugin("file-discovery", path=str(self.endpoints_file)), detector, *self._prefix_producers()]
         data_layer: Json = {"discovery": {"endpoints": {"pluginRef": "file-discovery"}}}
         if self._is_precise:
             source = {"pluginRef": "endpoint-notification-source", "extractors": [{"pluginRef": PRECISE_PRODUCER}]}

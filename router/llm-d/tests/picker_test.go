@@ -96,10 +96,13 @@ func launchPicker(t *testing.T, engines []string, plugins string) *picker {
 		}
 		endpoints += fmt.Sprintf("- {name: engine-%d, address: %s, port: %q, labels: {llm-d.ai/role: %s}}\n", i, host, port, role)
 	}
+	// llm-d adds the utilization detector to every profile. It drops the engines whose metrics are stale, unless
+	// that leaves none. Here all are always stale. Otherwise a request between two scrapes would lose candidates.
 	config := fmt.Sprintf(`apiVersion: llm-d.ai/v1
 kind: EndpointPickerConfig
 dataLayer: {discovery: {endpoints: {pluginRef: file-discovery}}}
 plugins:
+- {type: utilization-detector, parameters: {metricsStalenessThreshold: 1ns}}
 - {type: file-discovery, parameters: {path: %q}}%s
 `, newFile(t, "endpoints.yaml", endpoints), plugins)
 
