@@ -339,7 +339,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
       - name: kvatlas
-        image: kvatlas:0.5.0
+        image: kvatlas:0.6.0
         imagePullPolicy: IfNotPresent
         args:
         - ingestor
@@ -437,7 +437,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
       - name: kvatlas
-        image: kvatlas:0.5.0
+        image: kvatlas:0.6.0
         imagePullPolicy: IfNotPresent
         args:
         - epp
@@ -540,7 +540,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
       - name: kvatlas
-        image: kvatlas:0.5.0
+        image: kvatlas:0.6.0
         imagePullPolicy: IfNotPresent
         args:
         - scorer
@@ -638,7 +638,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
       - name: kvatlas
-        image: kvatlas:0.5.0
+        image: kvatlas:0.6.0
         imagePullPolicy: IfNotPresent
         args:
         - store

@@ -184,7 +184,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
       - name: kvatlas
-        image: kvatlas:0.5.0
+        image: kvatlas:0.6.0
         imagePullPolicy: IfNotPresent
         args:
         - standalone
