@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks what deploy/chart makes of single values, and of mistakes in them. Needs helm.
+# Checks what deploy/chart makes of single values, and of mistakes in them. Needs helm and openssl.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
@@ -267,3 +267,9 @@ for values in httpRoute.create=true,provider={gke,istio,envoy-gateway} size=smal
   expect_texts "[$(kinds_without_namespace llm "$every_object,$values")]" "$values" '[ClusterRoleBinding]'
 done
 expect_texts "$(kinds_without_namespace default access.enabled=false)" access.enabled=false Deployment
+
+# The names that the generated certificate has for the scorers.
+certificate="$("${HELM:-helm}" template q ../chart --namespace llm --show-only templates/access.yaml \
+  --set image.repository=kvatlas,modelServers.matchLabels.app=engine | sed -n 's/^  tls.crt: "\(.*\)"$/\1/p')"
+expect_texts "$(printf '%b' "$certificate" | openssl x509 -noout -ext subjectAltName)" access.enabled=true \
+  DNS:q-scorer, DNS:q-scorer.llm.svc, DNS:q-scorer.llm.svc.cluster.local,
