@@ -50,7 +50,9 @@ use crate::memory::PickerMemory;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::{ObjectiveRules, TtftObjective};
 use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{BYTES_PER_TOKEN, BodyParseDepth, ParsedRequest, Requirements};
+use crate::request::{
+    BYTES_PER_TOKEN, BodyParseDepth, ParsedRequest, Requirements, computes_nothing,
+};
 use crate::updates::{LiveViewTopic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
@@ -388,9 +390,7 @@ impl Admitter {
 
         // A request that computes nothing needs no capacity, but it does need an engine.
         let entry = request.entry();
-        if request.parsed.computes_nothing(&route.path)
-            && self.supply.absence(&entry.requirements).is_none()
-        {
+        if computes_nothing(&route.path) && self.supply.absence(&entry.requirements).is_none() {
             return Ok(None);
         }
         self.queue.enter(entry).map(Some)
@@ -410,7 +410,7 @@ impl AdmittedRequest<'_> {
     /// The priority by which saturated engines shed the request. One that flow control has admitted, or
     /// that computes nothing, is never shed.
     pub(crate) fn shedding_priority(&self) -> i32 {
-        if self.has_capacity || self.parsed.computes_nothing(&self.route.path) {
+        if self.has_capacity || computes_nothing(&self.route.path) {
             return 0;
         }
         self.parsed.model.priority

@@ -46,6 +46,16 @@ const UNCOMPUTED_PATHS: [&str; 5] = [
     "/abort_request",
 ];
 
+/// Whether a request is known to give the model no work. One with an unknown path may be work.
+pub(crate) fn computes_nothing(path: &str) -> bool {
+    let path = plain_path(path);
+    let mut known = TOKENIZER_PATHS
+        .iter()
+        .chain(&UNCOMPUTED_PATHS)
+        .chain(&requirements::WAKING_PATHS);
+    known.any(|last| path.ends_with(last))
+}
+
 /// Whether a decision depends on a header, or continues the trace that it names. Our gateway passes on
 /// no others.
 #[must_use]
@@ -249,20 +259,6 @@ impl<'a> ParsedRequest<'a> {
     pub(crate) fn is_computed(&self, path: &str) -> bool {
         let needs_only_tokenizer = TOKENIZER_PATHS.iter().any(|last| path.ends_with(last));
         self.path != ApiPath::Unknown && !needs_only_tokenizer
-    }
-
-    /// Whether the request is known to give the model no work. A body of an unknown path may be work.
-    pub(crate) fn computes_nothing(&self, path: &str) -> bool {
-        if self.is_scored() {
-            return false;
-        }
-
-        let path = plain_path(path);
-        let mut known = TOKENIZER_PATHS
-            .iter()
-            .chain(&UNCOMPUTED_PATHS)
-            .chain(&requirements::WAKING_PATHS);
-        known.any(|last| path.ends_with(last))
     }
 
     /// A client with its own `kv_transfer_params` is a router itself.

@@ -7,7 +7,7 @@
 use router_monitor::{AdapterAtEngine, Engine};
 use router_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
 
-use super::{ParsedRequest, RouteRequest};
+use super::{ParsedRequest, RouteRequest, computes_nothing};
 use crate::refusals::{model_away, unknown_model};
 
 /// The routes on which SGLang 1.0.1 takes the adapter from the model's name, as the ends of their paths.
@@ -79,13 +79,8 @@ impl EngineNaming {
             _ => "/completions".into(),
         };
 
-        let sglang = if parsed.computes_nothing(&route.path) {
-            SglangAdapterChoice::NameIrrelevant
-        } else {
-            SglangAdapterChoice::on_path(&path, parsed.adapter().is_some())
-        };
         Self {
-            sglang,
+            sglang: SglangAdapterChoice::on_path(&path, parsed.adapter().is_some()),
             is_name_checked: ends_with_any(&path, &CHECKING_PATHS),
             can_rename,
         }
@@ -136,7 +131,9 @@ impl EngineNaming {
 impl SglangAdapterChoice {
     fn on_path(path: &str, has_lora_path: bool) -> Self {
         let reads_field = ends_with_any(path, &FIELD_PATHS) && path != "/api/generate";
-        if has_lora_path && (reads_field || path == "/classify") {
+        let is_chosen_by_field = has_lora_path && (reads_field || path == "/classify");
+
+        if is_chosen_by_field || computes_nothing(path) {
             Self::NameIrrelevant
         } else if ends_with_any(path, &NAME_PATHS) {
             Self::ByModelName

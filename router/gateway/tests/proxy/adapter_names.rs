@@ -252,6 +252,8 @@ async fn sglang_keeps_its_aliases_and_its_own_ways_to_name_an_adapter() {
         ("POST /invocations", r#"{"model":"sql","lora_path":"sql"}"#),
         ("POST /invocations", r#"{"model":"q:sql"}"#),
         ("POST /v1/tokenize", SQL),
+        ("POST /api/show", SQL),
+        ("POST /v1/responses/input_tokens", SQL),
         ("POST /api/chat", r#"{"model":"q:latest"}"#),
     ] {
         let answer = gateway.ask(route, "", body).await;
