@@ -13,12 +13,11 @@ SGL_ROUTER_PORTS = [f"{host}:50052" for host in HOSTS[:2]]
 GATEWAYS = [f"{host}:8081" for host in HOSTS[:2]]
 PICKERS = [f"{host}:8091" for host in HOSTS[:2]]
 NODES = [f"{host}:7400" for host in HOSTS]
-REPLICATED = {
+RAFT = {
     "store.backend": "raft",
     "store.addresses": NODES,
     "store.peers": dict(enumerate(NODES, start=1)),
     "store.bootstrap": True,
-    "epp.scorers": [f"{host}:50051" for host in HOSTS[:2]],
 }
 
 
@@ -32,6 +31,8 @@ class Deployment:
         self._folder = folder
         self._environment = environment
         self._settings = {
+            **({} if settings.get("store.backend") == "redis" else RAFT),
+            "epp.scorers": [f"{host}:50051" for host in HOSTS[:2]],
             # A busy machine then decides as an idle one.
             "epp.scorer_timeout": "10s",
             "epp.serve.decision_timeout": "20s",
@@ -40,11 +41,17 @@ class Deployment:
 
     def replicated(self) -> list[Server]:
         """None becomes ready before all store nodes are started."""
+        return [*self.store_nodes(), *self.other_roles()]
+
+    def store_nodes(self) -> list[Server]:
         servers = []
         for number, host in enumerate(HOSTS, start=1):
             flags = [f"--node-id={number}", f"--listen={host}:7400", f"--data={self._folder}/store-{number}/data"]
             servers.append(self.server("store", number, f"{host}:7401", flags))
+        return servers
 
+    def other_roles(self) -> list[Server]:
+        servers = []
         for index, host in enumerate(HOSTS[:2]):
             servers += [
                 self.server("ingestor", index + 1, f"{host}:7501", [f"--bind=tcp://{host}:5557"]),
@@ -58,6 +65,7 @@ class Deployment:
         files = self._folder / name
         files.mkdir(parents=True)
 
-        settings = [f"--set={key}={json.dumps(value)}" for key, value in {**REPLICATED, **self._settings}.items()]
+        settings = [f"--set={key}={json.dumps(value)}" for key, value in self._settings.items()]
         command = [str(self._kvatlas), role, f"--http={http}", *flags, *settings]
-        return Server(name, self._folder, http, "/readyz", command, {**self._environment, "TMPDIR": str(files)})
+        address = f"https://{http}" if "access.certificate" in self._settings else http
+        return Server(name, self._folder, address, "/readyz", command, {**self._environment, "TMPDIR": str(files)})

@@ -35,11 +35,12 @@ ROOT = vllm_hash("vllm-none-hash")
 
 
 class LightEngine:
-    def __init__(self, host: str) -> None:
+    def __init__(self, host: str, cache_blocks: int = CACHE_BLOCKS) -> None:
         self.address = f"{host}:{HTTP_PORT}"
         self.was_heard = False
         self.adapters_loaded = 0
         self._host = host
+        self._cache_blocks = cache_blocks
         self._sequence = 0
         self._cache: OrderedDict[bytes, None] = OrderedDict()
         # An id is never used again, which would pass for another engine.
@@ -78,7 +79,7 @@ class LightEngine:
         for block in reversed(hashes):
             self._cache[block] = None
             self._cache.move_to_end(block)
-        evicted = [self._cache.popitem(last=False)[0] for _ in range(len(self._cache) - CACHE_BLOCKS)]
+        evicted = [self._cache.popitem(last=False)[0] for _ in range(len(self._cache) - self._cache_blocks)]
 
         if hit < len(hashes):
             tokens = tuple(prompt[hit * BLOCK_TOKENS : len(hashes) * BLOCK_TOKENS])

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import time
 import urllib.error
@@ -19,7 +20,9 @@ T = TypeVar("T")
 
 # Python engines take minutes to start on a busy machine.
 START_SECONDS = 900
-WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+# A suite with TLS adds its certificate authority.
+TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=TLS))
 
 
 class Failure(Exception):
@@ -34,9 +37,13 @@ def call(
     key: str | None = None,
     headers: Mapping[str, str] = {},
 ) -> tuple[int, str]:
-    """GET, or POST if there is a body. The status is 0 if there was no answer, or it broke off."""
+    """GET, or POST if there is a body. The address may begin with `https://`.
+
+    The status is 0 if there was no answer, or it broke off.
+    """
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://{address}{path}", data, {"content-type": "application/json", **headers})
+    url = f"{address}{path}" if "://" in address else f"http://{address}{path}"
+    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
     if key:
         request.add_header("authorization", f"Bearer {key}")
     try:
@@ -127,9 +134,12 @@ class Server:
         def is_ready() -> bool:
             if not self.pid():
                 raise Failure(f"{self.name} has ended. Its log is {self.log}")
-            return call(self.address, self.ready_path, timeout=30)[0] == 200
+            return self.is_ready()
 
         wait_for(f"the start of {self.name}", is_ready, START_SECONDS, pause=0.5)
+
+    def is_ready(self) -> bool:
+        return call(self.address, self.ready_path, timeout=30)[0] == 200
 
     def signal(self, number: int, *, first_process_only: bool = False) -> None:
         if pid := self.pid():

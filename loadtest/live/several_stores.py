@@ -21,9 +21,9 @@ from urllib.parse import quote
 
 from deployment import Deployment
 from install import REPOSITORY
-from lifetime import cpu_seconds, usage
 from light_engine import BLOCK_TOKENS, CACHE_BLOCKS, HANDSHAKE, MODEL, LightEngine, message_pack
 from processes import Failure, Server, ask, start_all
+from resources import cpu_seconds, memory_bytes
 
 SCORER_HOST = "127.17.0.1"
 FIRST_ENGINE = IPv4Address("127.18.0.1")
@@ -130,7 +130,8 @@ class Fleet:
 
         self._serve_new_prompts()
         self._check("all stores are up", None, None)
-        print(f"  the scorer: {usage(self._scorer)['memory MiB']} MiB, {cpu_seconds(self._scorer)} CPU seconds")
+        if pid := self._scorer.pid():
+            print(f"  the scorer: {memory_bytes(pid) >> 20} MiB, {cpu_seconds(pid):.0f} CPU seconds")
 
         lost = self._stores[0]
         for node in lost.nodes:

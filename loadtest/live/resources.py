@@ -1,0 +1,83 @@
+"""The memory, disk space, open files, metric series and CPU time of servers over a long run."""
+
+import os
+import resource
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+
+from processes import Server
+
+# The report has the peak of each of these parts of the run.
+PARTS = 8
+# The peak of the last quarter may exceed that of the two before by this share, plus the figure's slack.
+GROWTH_MAX = 0.1
+SLACK = {"memory MiB": 4, "disk MiB": 4, "open files": 32, "metric series": 32}
+
+
+class Resources:
+    def __init__(self) -> None:
+        # By figure and server, the peak of each part.
+        self._peaks: dict[tuple[str, str], list[int]] = defaultdict(lambda: [0] * PARTS)
+        # By server and process, because a server may restart.
+        self._cpu_seconds: dict[tuple[str, int], float] = {}
+
+    def sample(self, server: Server, metric_series: int, progress: float) -> None:
+        """Skips a server that does not run. `progress` goes from 0 to 1."""
+        if not (pid := server.pid()):
+            return
+
+        with suppress(FileNotFoundError, ProcessLookupError):
+            figures = {
+                "memory MiB": memory_bytes(pid) >> 20,
+                "disk MiB": disk_bytes(server.folder / server.name) >> 20,
+                "open files": len(os.listdir(f"/proc/{pid}/fd")),
+                "metric series": metric_series,
+            }
+            part = min(int(progress * PARTS), PARTS - 1)
+            for figure, value in figures.items():
+                peaks = self._peaks[figure, server.name]
+                peaks[part] = max(peaks[part], value)
+
+            self._cpu_seconds[server.name, pid] = cpu_seconds(pid)
+
+    def cpu_seconds_by_server(self) -> dict[str, float]:
+        sums: dict[str, float] = defaultdict(float)
+        for (name, _), seconds in self._cpu_seconds.items():
+            sums[name] += seconds
+        return sums
+
+    def table(self) -> str:
+        lines = [f"| figure | process | peak in each of {PARTS} parts of the run |", "| --- | --- | --- |"]
+        for (figure, name), peaks in sorted(self._peaks.items()):
+            if any(peaks):
+                lines.append(f"| {figure} | {name} | {', '.join(map(str, peaks))} |")
+        return "\n".join(lines)
+
+    def growth(self) -> list[str]:
+        """A sentence for each figure that has not levelled off."""
+        sentences = []
+        for (figure, name), peaks in sorted(self._peaks.items()):
+            middle = max(peaks[PARTS // 4 : -PARTS // 4])
+            last = max(peaks[-PARTS // 4 :])
+            if last > middle * (1 + GROWTH_MAX) + SLACK[figure]:
+                sentences.append(f"{name}: {figure} grew from {middle} to {last} in the last quarter")
+        return sentences
+
+
+def memory_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize()
+
+
+def cpu_seconds(pid: int) -> float:
+    """Includes the children that have ended, such as those with which Redis writes its files."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
+def disk_bytes(folder: Path) -> int:
+    total = 0
+    for file in folder.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += file.stat().st_blocks * 512
+    return total
