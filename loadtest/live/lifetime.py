@@ -45,6 +45,8 @@ SYSTEM_PROMPT = list(range(BLOCK_TOKENS))
 DOWN_SECONDS = 15
 SAMPLE_SECONDS = 5
 FAILURES_SHOWN = 10
+# Of the requests for a known model. It falls if the index stops following the engines.
+EXACT_SHARE_MIN = 0.97
 
 # What is kept for a time must reach that bound early in the run.
 SETTINGS = {
@@ -83,6 +85,7 @@ class Soak:
         self._started = 0
         self._heard = 0
         self._kills = 0
+        self._killed: Server | None = None
         self._statuses: Counter[str] = Counter()
         self._resources = Resources()
         self._most_entries = 0.0
@@ -140,6 +143,8 @@ class Soak:
         violations = self._resources.growth()
         if failed_requests or failed_calls or fallbacks:
             violations.append("requests or calls of scorers failed")
+        if exact < EXACT_SHARE_MIN * (requests - min(new_adapters, requests / TURNS)):
+            violations.append("too few predictions were exact, so the index did not follow the engines")
         if self._heard < 0.9 * self._started:
             violations.append("over a tenth of the engines left unheard; raise --alive or lower --rate")
         return violations
@@ -187,9 +192,11 @@ class Soak:
 
         requests = self._statuses.total()
         print(f"{time.strftime('%X')}: {requests} requests, {self._started} engines. Killing {leaders[0].name}")
+        self._killed = leaders[0]
         leaders[0].stop()
         time.sleep(DOWN_SECONDS)
         start_all(leaders)
+        self._killed = None
 
     async def _send(self, gateway: str, dice: random.Random) -> None:
         host, port = gateway.split(":")
@@ -222,6 +229,9 @@ class Soak:
 
     def _sample(self) -> None:
         for server in self._servers:
+            if not server.pid() and server is not self._killed:
+                raise Failure(f"{server.name} has ended. Its log is {server.log}")
+
             metrics = metrics_of(server)
             if not metrics and server in self._others:
                 raise Failure(f"{server.name} has no metrics. Its log is {server.log}")

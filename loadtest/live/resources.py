@@ -10,7 +10,7 @@ from processes import Server
 
 # The report has the peak of each of these parts of the run.
 PARTS = 8
-# The peak of the last quarter may exceed that of the two before by this share, plus the figure's slack.
+# The peak of the last quarter may exceed that of the second by this share, plus the figure's slack.
 GROWTH_MAX = 0.1
 SLACK = {"memory MiB": 4, "disk MiB": 4, "open files": 32, "metric series": 32}
 
@@ -58,10 +58,10 @@ class Resources:
         """A sentence for each figure that has not levelled off."""
         sentences = []
         for (figure, name), peaks in sorted(self._peaks.items()):
-            middle = max(peaks[PARTS // 4 : -PARTS // 4])
+            second = max(peaks[PARTS // 4 : PARTS // 2])
             last = max(peaks[-PARTS // 4 :])
-            if last > middle * (1 + GROWTH_MAX) + SLACK[figure]:
-                sentences.append(f"{name}: {figure} grew from {middle} to {last} in the last quarter")
+            if last > second * (1 + GROWTH_MAX) + SLACK[figure]:
+                sentences.append(f"{name}: {figure} grew from {second} in the second quarter to {last} in the last")
         return sentences
 
 
