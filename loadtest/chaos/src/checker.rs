@@ -69,7 +69,7 @@ impl ScorerInvariantChecker {
                     let what = format!("{}: {status}", self.name);
                     self.findings.violation("answer", what);
                 }
-                Err(status) if is_refusal(&status) && self.uptime.owes_answer(sent) => {
+                Err(status) if is_refusal(&status) && !self.uptime.may_fail(sent, &status) => {
                     self.violation("I26 availability", &format!("refuses a query: {status}"));
                 }
                 Err(_) => self.findings.count("checks_unanswered", 1),

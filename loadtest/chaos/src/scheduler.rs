@@ -97,7 +97,7 @@ impl SchedulerClient {
             Err(status) if status.code() == Code::NotFound && self.may_lose_writes() => None,
             Err(status) => {
                 self.findings.count("scores_failed", 1);
-                if self.uptime.owes_answer(sent) || !is_transient(&status) {
+                if !self.uptime.may_fail(sent, &status) || !is_transient(&status) {
                     self.report_failure("Score", &status, sent);
                 }
                 None

@@ -5,6 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Status;
+
+/// How a scorer's refusal begins while it has no verdict on a token.
+const UNREVIEWED: &str = "Kubernetes cannot review the token";
 
 /// Follows one member through its starts, stops and freezes. Clones share the state.
 #[derive(Clone, Default)]
@@ -18,6 +22,14 @@ struct UptimeTimestamps {
     loaded_since: Option<Instant>,
     /// When the process was first seen ready. It may answer before.
     ready_since: Option<Instant>,
+    /// When the process first accepted the scheduler's token. It may be ready before.
+    answers_since: Option<Instant>,
+}
+
+impl UptimeTimestamps {
+    fn has_run_since(&self, sent: Instant) -> bool {
+        self.runs_since.is_some_and(|since| since <= sent)
+    }
 }
 
 impl ProcessUptimeTracker {
@@ -37,15 +49,19 @@ impl ProcessUptimeTracker {
     /// A call has succeeded. A late answer of an earlier process is ignored.
     pub(crate) fn answered(&self, sent: Instant, now: Instant) {
         let mut state = self.0.lock();
-        if state.runs_since.is_some_and(|since| since <= sent) {
+        if state.has_run_since(sent) {
             state.loaded_since.get_or_insert(now);
+            state.answers_since.get_or_insert(now);
         }
     }
 
     /// A readiness probe has succeeded.
     pub(crate) fn ready(&self, sent: Instant, now: Instant) {
-        self.answered(sent, now);
-        self.0.lock().ready_since.get_or_insert(now);
+        let mut state = self.0.lock();
+        if state.has_run_since(sent) {
+            state.loaded_since.get_or_insert(now);
+        }
+        state.ready_since.get_or_insert(now);
     }
 
     /// Whether the process has been ready and running for all the time since `sent`.
@@ -56,8 +72,20 @@ impl ProcessUptimeTracker {
     /// Whether the process has been loaded and running for all the time since `sent`.
     pub(crate) fn owes_answer(&self, sent: Instant) -> bool {
         let state = self.0.lock();
-        let is_earlier = |since: Instant| since <= sent;
-        state.runs_since.is_some_and(is_earlier) && state.loaded_since.is_some_and(is_earlier)
+        state.has_run_since(sent) && state.loaded_since.is_some_and(|since| since <= sent)
+    }
+
+    /// I26 covers only the callers that a scorer knows. One that has started while the API server
+    /// was down is ready before it has had the scheduler's token reviewed.
+    pub(crate) fn may_fail(&self, sent: Instant, status: &Status) -> bool {
+        let knows_caller = self
+            .0
+            .lock()
+            .answers_since
+            .is_some_and(|since| since <= sent);
+        let is_unreviewed = status.message().starts_with(UNREVIEWED);
+
+        !self.owes_answer(sent) || (is_unreviewed && !knows_caller)
     }
 }
 
@@ -87,5 +115,21 @@ mod tests {
         uptime.run(at(8));
         uptime.answered(at(7), at(9));
         assert!(!uptime.owes_answer(at(10)), "the earlier process answered");
+    }
+
+    #[test]
+    fn a_ready_process_may_lack_the_review_of_a_token_until_it_has_answered() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let unreviewed = Status::unavailable(UNREVIEWED);
+        let uptime = ProcessUptimeTracker::default();
+
+        uptime.run(at(0));
+        uptime.ready(at(1), at(1));
+        assert!(uptime.may_fail(at(2), &unreviewed));
+        assert!(!uptime.may_fail(at(2), &Status::unavailable("no index")));
+
+        uptime.answered(at(3), at(3));
+        assert!(!uptime.may_fail(at(4), &unreviewed));
     }
 }
