@@ -81,7 +81,7 @@ async fn run_one(settings: &Settings, world: &mut World, seed: u64) {
         Ok(Err(error)) => world.findings.violation("run", format!("{error:#}")),
         Err(_) => {
             let step = world.findings.current_step();
-            let what = format!("step `{step}` has not ended for {limit:?}");
+            let what = format!("the scenario is still in step `{step}` after {limit:?} in all");
             world.findings.violation("hang", what);
         }
     }
