@@ -9,6 +9,7 @@ pub(crate) mod connection;
 mod model_name;
 pub(crate) mod peers;
 mod plain;
+mod request_id;
 mod retry_policy;
 mod suspects;
 mod transfers;

@@ -41,8 +41,23 @@ const HEARD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RetryingRequestSender<'_> {
     pub(super) async fn send_plain(&mut self, current: &EngineAttemptPlan) -> Answered {
+        self.until_id_is_free(&current.path).await;
         self.report_sending(current);
 
+        let answered = self.until_plain_answer(current).await;
+
+        // A retry may reach the engine that had the request, through another gateway.
+        let is_lost = |error: &EngineError| !matches!(error, EngineError::Connect(_));
+        if has_engines_behind(&current.path.engine)
+            && answered.as_ref().is_err_and(is_lost)
+            && Box::pin(self.has_request_id()).await
+        {
+            self.note_taken_id(&current.path);
+        }
+        answered
+    }
+
+    async fn until_plain_answer(&mut self, current: &EngineAttemptPlan) -> Answered {
         let engine = &current.path.engine;
         let sendings = AtomicUsize::new(0);
         let answered = self

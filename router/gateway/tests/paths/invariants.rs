@@ -86,15 +86,17 @@ fn is_past_first_event(trace: &Trace) -> bool {
 /// engines were reached. An engine that is asked again counts once. A peer whose answer was lost
 /// counts as one engine, because it could not tell how many it has tried.
 fn engines_reached(trace: &Trace) -> usize {
-    let mut engines = Vec::from_iter(trace.visits_by(None).map(|visit| visit.engine));
+    let engines_by = |crossing| {
+        let visits = trace.visits_by(crossing);
+        visits
+            .filter(|visit| !is_lone_half(trace, visit))
+            .map(|visit| visit.engine)
+    };
+
+    let mut engines = Vec::from_iter(engines_by(None));
     for (position, crossing) in trace.crossings.iter().enumerate() {
         let known = if crossing.is_answered { usize::MAX } else { 1 };
-        engines.extend(
-            trace
-                .visits_by(Some(position))
-                .take(known)
-                .map(|visit| visit.engine),
-        );
+        engines.extend(engines_by(Some(position)).take(known));
     }
     engines.sort_by_key(|engine| engine.id);
     engines.dedup_by_key(|engine| engine.id);
@@ -110,6 +112,16 @@ fn engines_reached(trace: &Trace) -> usize {
         .chunk_by(|one, next| one.cluster == next.cluster)
         .map(count_pairs)
         .sum()
+}
+
+/// An engine of SGLang's pair computes nothing if the other has never got the request.
+fn is_lone_half(trace: &Trace, visit: &Visit) -> bool {
+    let is_other_half =
+        |other: &Visit| other.transfer == visit.transfer && other.engine.id != visit.engine.id;
+
+    visit.engine.setup == Setup::SglangDisaggregated
+        && visit.transfer.is_some()
+        && !trace.visits.iter().any(is_other_half)
 }
 
 /// vLLM does not check that a transfer's blocks are still the prompt's. SGLang's rooms do not count,

@@ -64,6 +64,23 @@ fn one_stall_counts_as_one_death_for_two_tries_at_its_engine() {
     assert!(report.violations.is_empty(), "\n{report}");
 }
 
+/// In this seed a peer's gateway dies, and its other gateway leads to the SGLang that still has the
+/// request's `rid`. The router's tie-breaks choose the dying gateway in half of the runs.
+#[test]
+fn a_retry_at_the_same_peer_waits_until_the_request_id_is_free() {
+    for _ in 0..8 {
+        let report = Report::of_run(Scenario::of_seed(2_082_300_083));
+        assert!(report.violations.is_empty(), "\n{report}");
+    }
+}
+
+/// In this seed the prefill engine cannot be reached, and the request still gets three tries at peers.
+#[test]
+fn half_of_a_pair_costs_no_try() {
+    let report = Report::of_run(Scenario::of_seed(2_082_305_776));
+    assert!(report.violations.is_empty(), "\n{report}");
+}
+
 /// Faults on paths that no request takes would show nothing.
 #[test]
 fn without_faults_all_is_served_and_every_kind_of_path_is_taken() {

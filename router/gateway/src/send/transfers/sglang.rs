@@ -2,22 +2,17 @@
 //! fails, the other's request is ended.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
 
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
 use router_monitor::PairWait;
 use router_openai::TransferBodyBuilder;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};
 use crate::send::connection::EngineError;
 use crate::send::retry_policy::PathSide;
 use crate::send::upstream::EngineAnswer;
 use crate::send::{EngineAttemptPlan, EnginePath, FinishedAttempt, RetryingRequestSender};
-
-/// SGLang notices a closed connection within 4 s, and refuses the client's `rid` until then.
-const ID_TAKEN_FOR: Duration = Duration::from_millis(4_500);
 
 impl RetryingRequestSender<'_> {
     pub(super) async fn prefill_at_sglang(
@@ -125,23 +120,6 @@ impl RetryingRequestSender<'_> {
             }
             if wait.is_stuck() && path.parts().any(|engine| self.can_leave(engine)) {
                 return PathSide::Both;
-            }
-        }
-    }
-
-    /// The path's engines may still know the request by the id that its client gave it.
-    pub(super) fn note_taken_id(&mut self, path: &EnginePath) {
-        let free_at = Instant::now() + ID_TAKEN_FOR;
-        for engine in path.parts() {
-            self.retry_policy.put_last(engine);
-            self.id_free_at.push((Arc::clone(engine), free_at));
-        }
-    }
-
-    pub(super) async fn until_id_is_free(&self, path: &EnginePath) {
-        for (engine, free_at) in &self.id_free_at {
-            if path.parts().any(|part| part == engine) {
-                sleep_until(*free_at).await;
             }
         }
     }
