@@ -135,6 +135,7 @@ impl Judged<'_> {
                 if self.is_same_model(other)
                     && other.serving_picker().cluster == cluster
                     && tenant.priority <= self.own.request.tenant.priority
+                    && !self.has_less_capacity_than(other, time)
                 {
                     overtaken[tenant.id] += 1;
                 }
@@ -147,6 +148,13 @@ impl Judged<'_> {
             }
         }
         false
+    }
+
+    /// A forwarded request may not cross again. While it waits for this cluster's engines, a request that has
+    /// entered here is admitted for the peer's capacity, and may then be cheapest at home.
+    fn has_less_capacity_than(&self, other: &Trace, time: Duration) -> bool {
+        let is_forwarded = self.own.picker_at(time) != self.own.request.picker;
+        is_forwarded && other.crossings.is_empty() && !self.has_engine(time)
     }
 
     /// By its limit and by admission.
