@@ -255,7 +255,7 @@ impl Dispatcher {
                 allowance.at_picker -= 1;
 
                 pass.others.served(own.flow, new_timestamp);
-                self.admit(&ready, new_timestamp);
+                self.admit(&ready, new_timestamp, &pass.others);
 
                 pass.ready.pop(&own, &pass.others);
                 self.add_if_ready(&mut pass, own.flow, ready.position..);
@@ -383,7 +383,7 @@ impl Dispatcher {
         })
     }
 
-    fn admit(&mut self, ready: &ReadyRequest, new_timestamp: u64) {
+    fn admit(&mut self, ready: &ReadyRequest, new_timestamp: u64, others: &OtherQueuesInPass) {
         let flow = ready.contender.flow;
         let flows = self.queue.flows().len();
         self.queue.move_back(flow, new_timestamp);
@@ -397,9 +397,12 @@ impl Dispatcher {
         } else {
             entry.expected_tokens(&self.tenants)
         };
-        let share = self
-            .shares
-            .charge(flow, entry.endpoints, tokens.into(), flows);
+        let (endpoints, tokens) = (entry.endpoints, u64::from(tokens));
+        let share = if others.has_granted_beside(&ready.contender) {
+            self.shares.charge_out_of_turn(flow, endpoints, tokens)
+        } else {
+            self.shares.charge(flow, endpoints, tokens, flows)
+        };
         if !self.others.is_alone() {
             self.update.served.push(flow.with_timestamp(new_timestamp));
             self.update.shares.push(share);

@@ -55,12 +55,36 @@ impl FairQueuingClocks {
             0
         };
 
+        let (virtual_time, finish) = (start.saturating_add(step), start.saturating_add(tokens));
+        self.set(flow, endpoints, virtual_time, finish)
+    }
+
+    /// Charges the flow for a request that goes before one whose turn has come. The virtual time stands still,
+    /// or the other flow would lose its credit as if it were idle.
+    pub(super) fn charge_out_of_turn(
+        &mut self,
+        flow: FlowId,
+        endpoints: EnginesHash,
+        tokens: u64,
+    ) -> ShareNews {
+        let virtual_time = self.virtual_time(flow, endpoints);
+        let start = virtual_time.max(self.finish(flow, endpoints));
+        self.set(flow, endpoints, virtual_time, start.saturating_add(tokens))
+    }
+
+    fn set(
+        &mut self,
+        flow: FlowId,
+        endpoints: EnginesHash,
+        virtual_time: u64,
+        finish: u64,
+    ) -> ShareNews {
         let update = ShareNews {
             priority: flow.priority,
             tenant: flow.tenant.0,
             endpoints: endpoints.0,
-            virtual_time: start.saturating_add(step),
-            finish: start.saturating_add(tokens),
+            virtual_time,
+            finish,
         };
         self.merge(&update);
         update

@@ -180,6 +180,13 @@ impl OtherQueuesInPass {
         self.timestamps.contains_key(&flow)
     }
 
+    /// Whether a request that shares a virtual time with `own` has been left to another picker.
+    pub(super) fn has_granted_beside(&self, own: &CompetingRequest) -> bool {
+        self.granted.iter().any(|other| {
+            other.endpoints == own.endpoints && other.flow.priority == own.flow.priority
+        })
+    }
+
     pub(super) fn order_of(
         &self,
         request: &CompetingRequest,

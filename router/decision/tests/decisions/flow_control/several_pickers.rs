@@ -147,6 +147,31 @@ async fn tenants_get_equal_tokens_at_one_picker_and_at_two() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tenants_share_a_burst_of_capacity_that_one_picker_sees_first() {
+    const CAPACITY: usize = 20;
+    let cluster = Cluster::new(&[CAPACITY as u32; 2], &enabled()).await;
+    cluster.sampled(99);
+
+    let requests = [(0, "early"), (1, "late")].repeat(CAPACITY);
+    let serving = requests
+        .into_iter()
+        .map(|(picker, tenant)| cluster.serve(0, picker, tenant));
+    let freeing = async {
+        sleep(STEP).await;
+        for picker in &cluster.pickers {
+            picker.sampled(&EngineMetricsSample::of(Load::default()));
+            sleep(STEP / 4).await;
+        }
+    };
+    join(join_all(serving), freeing).await;
+
+    let admitted = cluster.admitted.lock().unwrap();
+    let burst = &admitted[..CAPACITY];
+    let early = burst.iter().filter(|tenant| **tenant == "early").count();
+    assert!(early.abs_diff(CAPACITY / 2) <= 1, "{burst:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_higher_priority_at_another_picker_goes_first() {
     let cluster = Cluster::new(&[1; 2], &enabled()).await;
     let requests = [(0, "usual"), (0, "usual"), (1, "urgent"), (1, "urgent")];

@@ -18,7 +18,7 @@ const FREE_KV_USAGE: f64 = 0.6;
 
 /// All requests have equally many tokens, so a tenant should be overtaken only once by each other. Two pickers
 /// may admit a few more before they hear of each other.
-const OVERTAKEN_MAX: usize = 4;
+const OVERTAKEN_MAX: i32 = 4;
 
 /// One request among all of a run.
 struct Judged<'a> {
@@ -129,6 +129,7 @@ impl Judged<'_> {
 
             let mut is_excused = !self.is_allowed(time - STEP) || !self.is_allowed(time);
             is_excused |= !self.own.waits_at(self.own.picker_at(time), time - STEP);
+            let mut in_step = vec![0; overtaken.len()];
             for other in self.all.iter().filter(has_just_gone) {
                 let tenant = other.request.tenant;
                 is_excused |= self.is_same_tenant(other);
@@ -137,13 +138,20 @@ impl Judged<'_> {
                     && tenant.priority <= self.own.request.tenant.priority
                     && !self.has_less_capacity_than(other, time)
                 {
-                    overtaken[tenant.id] += 1;
+                    in_step[tenant.id] += 1;
                 }
             }
 
-            if is_excused {
-                overtaken.fill(0);
-            } else if overtaken.iter().any(|times| *times > OVERTAKEN_MAX) {
+            // One picker may admit its part of a burst before the other, whose tenant then catches up.
+            let own_in_step = in_step[self.own.request.tenant.id];
+            for (times, in_step) in overtaken.iter_mut().zip(in_step) {
+                *times = if is_excused {
+                    (in_step - own_in_step).min(0)
+                } else {
+                    *times + in_step
+                };
+            }
+            if overtaken.iter().any(|times| *times > OVERTAKEN_MAX) {
                 return true;
             }
         }
