@@ -397,12 +397,10 @@ impl Dispatcher {
         } else {
             entry.expected_tokens(&self.tenants)
         };
-        let (endpoints, tokens) = (entry.endpoints, u64::from(tokens));
-        let share = if others.has_granted_beside(&ready.contender) {
-            self.shares.charge_out_of_turn(flow, endpoints, tokens)
-        } else {
-            self.shares.charge(flow, endpoints, tokens, flows)
-        };
+        let overtakes = others.is_overtaken_by(&ready.contender);
+        let share = self
+            .shares
+            .charge(flow, entry.endpoints, tokens.into(), flows, overtakes);
         if !self.others.is_alone() {
             self.update.served.push(flow.with_timestamp(new_timestamp));
             self.update.shares.push(share);

@@ -2,7 +2,8 @@
 //!
 //! The tenants that wait for the same engines at the same priority share a virtual time, which is counted in
 //! tokens. A tenant's next request starts where its last one finished, or at the virtual time if that is
-//! later. The earliest start goes first. So an idle tenant saves no credit, and none owes more than one request.
+//! later. The earliest start goes first. So an idle tenant saves no credit, and with one picker none owes more
+//! than one request.
 //!
 //! All figures only grow, so pickers merge them by their maximum.
 
@@ -37,12 +38,16 @@ impl FairQueuingClocks {
     }
 
     /// Charges the flow for a request of so many tokens, while `flows` wait.
+    ///
+    /// A request `overtakes` if an earlier one of another flow is not admitted yet. The virtual time then does not
+    /// move to its start, or that flow would lose its credit as if it were idle.
     pub(super) fn charge(
         &mut self,
         flow: FlowId,
         endpoints: EnginesHash,
         tokens: u64,
         flows: usize,
+        overtakes: bool,
     ) -> ShareNews {
         let before = self.virtual_time(flow, endpoints);
         let start = before.max(self.finish(flow, endpoints));
@@ -55,36 +60,13 @@ impl FairQueuingClocks {
             0
         };
 
-        let (virtual_time, finish) = (start.saturating_add(step), start.saturating_add(tokens));
-        self.set(flow, endpoints, virtual_time, finish)
-    }
-
-    /// Charges the flow for a request that goes before one whose turn has come. The virtual time stands still,
-    /// or the other flow would lose its credit as if it were idle.
-    pub(super) fn charge_out_of_turn(
-        &mut self,
-        flow: FlowId,
-        endpoints: EnginesHash,
-        tokens: u64,
-    ) -> ShareNews {
-        let virtual_time = self.virtual_time(flow, endpoints);
-        let start = virtual_time.max(self.finish(flow, endpoints));
-        self.set(flow, endpoints, virtual_time, start.saturating_add(tokens))
-    }
-
-    fn set(
-        &mut self,
-        flow: FlowId,
-        endpoints: EnginesHash,
-        virtual_time: u64,
-        finish: u64,
-    ) -> ShareNews {
+        let virtual_time = if overtakes { before } else { start };
         let update = ShareNews {
             priority: flow.priority,
             tenant: flow.tenant.0,
             endpoints: endpoints.0,
-            virtual_time,
-            finish,
+            virtual_time: virtual_time.saturating_add(step),
+            finish: start.saturating_add(tokens),
         };
         self.merge(&update);
         update
@@ -132,11 +114,11 @@ mod tests {
     #[test]
     fn fair_share_lead_decays_while_new_tenants_are_served() {
         let mut shares = FairQueuingClocks::new();
-        shares.charge(flow(0), ENGINES, 1_000, 2);
+        shares.charge(flow(0), ENGINES, 1_000, 2, false);
         assert!(shares.lead(flow(0), ENGINES) > 0);
 
         for tenant in 1..=40 {
-            shares.charge(flow(tenant), ENGINES, 100, 2);
+            shares.charge(flow(tenant), ENGINES, 100, 2, false);
         }
         assert_eq!(shares.lead(flow(0), ENGINES), 0);
     }
@@ -144,10 +126,10 @@ mod tests {
     #[test]
     fn fair_share_lead_ignores_traffic_to_other_engines() {
         let mut shares = FairQueuingClocks::new();
-        shares.charge(flow(0), ENGINES, 1_000, 2);
+        shares.charge(flow(0), ENGINES, 1_000, 2, false);
         let lead = shares.lead(flow(0), ENGINES);
 
-        shares.charge(flow(1), OTHER_ENGINES, 1_000_000, 2);
+        shares.charge(flow(1), OTHER_ENGINES, 1_000_000, 2, false);
         assert_eq!(shares.lead(flow(0), ENGINES), lead);
         assert_eq!(shares.lead(flow(1), ENGINES), 0);
     }

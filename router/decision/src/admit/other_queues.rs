@@ -180,10 +180,12 @@ impl OtherQueuesInPass {
         self.timestamps.contains_key(&flow)
     }
 
-    /// Whether a request that shares a virtual time with `own` has been left to another picker.
-    pub(super) fn has_granted_beside(&self, own: &CompetingRequest) -> bool {
+    /// Whether capacity has been left to another picker, for a flow that shares the virtual time of `own`.
+    pub(super) fn is_overtaken_by(&self, own: &CompetingRequest) -> bool {
         self.granted.iter().any(|other| {
-            other.endpoints == own.endpoints && other.flow.priority == own.flow.priority
+            other.endpoints == own.endpoints
+                && other.flow.priority == own.flow.priority
+                && other.flow != own.flow
         })
     }
 

@@ -1,7 +1,7 @@
 //! Finds the flow whose request is admitted next. A flow is the waiting requests of one tenant at one priority.
 //! The flows are sorted once for each pass over the queue, so that an admission need not visit them all.
 //!
-//! A flow's *lead* is how far it is ahead of the virtual time of fair queuing. Each admission advances a
+//! A flow's *lead* is how far it is ahead of the virtual time of fair queuing. An admission may advance a
 //! virtual time, which shortens the leads of all flows that share it. These flows form a group, within which
 //! the order changes only when a lead reaches zero.
 
@@ -153,7 +153,13 @@ mod tests {
             );
 
             ready.pop(&next, &others);
-            shares.charge(next.flow, next.endpoints, timestamp * timestamp % 997, 4);
+            shares.charge(
+                next.flow,
+                next.endpoints,
+                timestamp * timestamp % 997,
+                4,
+                false,
+            );
             next.timestamp = timestamp;
             ready.push(&next, position, &others, &shares);
             requests[next.flow.tenant.0 as usize] = next;

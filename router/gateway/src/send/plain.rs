@@ -47,9 +47,8 @@ impl RetryingRequestSender<'_> {
         let answered = self.until_plain_answer(current).await;
 
         // A retry may reach the engine that had the request, through another gateway.
-        let is_lost = |error: &EngineError| !matches!(error, EngineError::Connect(_));
         if has_engines_behind(&current.path.engine)
-            && answered.as_ref().is_err_and(is_lost)
+            && is_lost_on_the_way(&answered)
             && Box::pin(self.has_request_id()).await
         {
             self.note_taken_id(&current.path);
@@ -349,4 +348,13 @@ impl RetryingRequestSender<'_> {
 /// Whether the endpoint is a peer or a chained gateway.
 fn has_engines_behind(endpoint: &Engine) -> bool {
     endpoint.peer().is_some() || endpoint.is_gateway()
+}
+
+/// Whether a gateway may have got the request, and its answer is missing. A proxy's error does not count the
+/// engines reached.
+fn is_lost_on_the_way(answered: &Answered) -> bool {
+    match answered {
+        Ok(answer) => answer.status >= 500 && answer.reached.is_none(),
+        Err(error) => !matches!(error, EngineError::Connect(_)),
+    }
 }

@@ -29,6 +29,11 @@ impl RetryingRequestSender<'_> {
         let free_at = Instant::now() + ID_TAKEN_FOR;
         for engine in path.parts() {
             self.retry_policy.put_last(engine);
+            for other in &self.routed.endpoints {
+                if other != engine && may_share_engines(other, engine) {
+                    self.retry_policy.put_last(other);
+                }
+            }
             self.id_free_at.push((Arc::clone(engine), free_at));
         }
     }

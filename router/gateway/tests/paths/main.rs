@@ -76,7 +76,7 @@ fn a_retry_at_the_same_peer_waits_until_the_request_id_is_free() {
 
 /// In this seed the prefill engine cannot be reached, and the request still gets three tries at peers.
 #[test]
-fn half_of_a_pair_costs_no_try() {
+fn retries_do_not_count_a_pair_with_an_unreachable_engine() {
     let report = Report::of_run(Scenario::of_seed(2_082_305_776));
     assert!(report.violations.is_empty(), "\n{report}");
 }

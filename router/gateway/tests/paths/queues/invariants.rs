@@ -143,10 +143,15 @@ impl Judged<'_> {
             }
 
             // One picker may admit its part of a burst before the other, whose tenant then catches up.
+            let credit_max = if self.scenario.pickers > 1 {
+                OVERTAKEN_MAX
+            } else {
+                0
+            };
             let own_in_step = in_step[self.own.request.tenant.id];
             for (times, in_step) in overtaken.iter_mut().zip(in_step) {
                 *times = if is_excused {
-                    (in_step - own_in_step).min(0)
+                    (in_step - own_in_step).clamp(-credit_max, 0)
                 } else {
                     *times + in_step
                 };
