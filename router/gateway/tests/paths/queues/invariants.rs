@@ -13,6 +13,9 @@ const MOMENT: Duration = Duration::from_micros(1);
 /// Pickers hear of each other's admissions within this time.
 const HEARD_WITHIN: Duration = Duration::from_millis(10);
 
+/// Pickers act on one sample within this time, so their admissions belong to one burst.
+const BURST_LASTS: Duration = Duration::from_millis(100);
+
 /// Below the default of `saturated_kv_usage` by more than one request.
 const FREE_KV_USAGE: f64 = 0.6;
 
@@ -137,6 +140,7 @@ impl Judged<'_> {
                     && other.serving_picker().cluster == cluster
                     && tenant.priority <= self.own.request.tenant.priority
                     && !self.has_less_capacity_than(other, time)
+                    && other.waited_until() + BURST_LASTS < self.own.waited_until()
                 {
                     in_step[tenant.id] += 1;
                 }
