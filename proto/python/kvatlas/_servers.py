@@ -212,17 +212,18 @@ class Server:
             if usual and len(received) == usual.end() + int(usual[1]):
                 return 200, received[usual.end() :]
             source: Any = SimpleNamespace(makefile=lambda *_: reader)
-            response = http.client.HTTPResponse(source)
-            response.begin()
-            content = bytearray()
-            while len(content) <= _ANSWER_BYTES:
-                stream.settimeout(_left(deadline))
-                piece = response.read1(1 << 20)
-                if not piece:
-                    if response.will_close or response.length:
-                        stream.close()
-                    return response.status, bytes(content)
-                content += piece
+            # A response that outlives its reader fails in its finalizer, which Python 3.13 and newer print.
+            with http.client.HTTPResponse(source) as response:
+                response.begin()
+                content = bytearray()
+                while len(content) <= _ANSWER_BYTES:
+                    stream.settimeout(_left(deadline))
+                    piece = response.read1(1 << 20)
+                    if not piece:
+                        if response.will_close or response.length:
+                            stream.close()
+                        return response.status, bytes(content)
+                    content += piece
         raise http.client.HTTPException(f"an answer of more than {_ANSWER_BYTES} bytes")
 
 

@@ -173,6 +173,18 @@ class Misbehaviour(unittest.TestCase):
             for _ in range(3):
                 self.assertEqual(client.score("m", tokens=[1]).revision, 1)
 
+    def test_a_replaced_connection_prints_no_ignored_exception(self):
+        ignored = []
+        self.addCleanup(setattr, sys, "unraisablehook", sys.unraisablehook)
+        sys.unraisablehook = lambda report: ignored.append(repr(report.exc_value))
+
+        good = http(b"200 OK", ANSWER)
+        with server([good], [good]) as url, kvatlas.Client(url) as client:
+            for _ in range(2):
+                client.score("m", tokens=[1])
+
+        self.assertEqual(ignored, [])
+
     def test_a_proxy_may_close_each_connection(self):
         last = http(b"200 OK\r\nconnection: close", ANSWER)
         with server([last], [last]) as url, kvatlas.Client(url, token="from a file\n") as client:
