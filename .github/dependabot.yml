@@ -26,20 +26,14 @@ updates:
       - dependency-name: kv-index
       - dependency-name: smg-radix-tree
 
+  # One group, because the plugin's go.mod must follow that of the client.
   - package-ecosystem: gomod
-    directory: /proto/go
+    directories: [/proto/go, /router/llm-d]
     schedule:
       interval: monthly
-    # Security updates only: go.mod names the oldest versions that the module's users may have.
-    open-pull-requests-limit: 0
-
-  # The other modules follow the versions that llm-d requires.
-  - package-ecosystem: gomod
-    directory: /router/llm-d
-    schedule:
-      interval: monthly
-    allow:
-      - dependency-name: github.com/llm-d/llm-d-router
+    groups:
+      go:
+        patterns: ["*"]
 
   - package-ecosystem: pip
     directories: [/deploy/release, /lint, /services/kvatlas/tests/peers]

@@ -34,7 +34,7 @@ func (b hostsBuilder) Build(
 	target resolver.Target, conn resolver.ClientConn, _ resolver.BuildOptions,
 ) (resolver.Resolver, error) {
 	var hosts []*listedHost
-	for _, entry := range strings.Split(target.Endpoint(), ",") {
+	for entry := range strings.SplitSeq(target.Endpoint(), ",") {
 		host, err := parseHost(entry)
 		if err != nil {
 			return nil, err

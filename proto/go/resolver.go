@@ -17,7 +17,7 @@ func (r addressListResolver) Build(
 	target resolver.Target, conn resolver.ClientConn, _ resolver.BuildOptions,
 ) (resolver.Resolver, error) {
 	var state resolver.State
-	for _, address := range strings.Split(target.Endpoint(), ",") {
+	for address := range strings.SplitSeq(target.Endpoint(), ",") {
 		address = strings.TrimSpace(address)
 		if _, err := netip.ParseAddrPort(address); err != nil {
 			return nil, fmt.Errorf("kvatlas: the target lists %q; expected ipv4:IP:PORT,IP:PORT or dns:///NAME:PORT", address)

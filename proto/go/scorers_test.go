@@ -33,15 +33,13 @@ func (d deployment) testRefusingScorer(t *testing.T) {
 	var lost atomic.Int32
 	var group sync.WaitGroup
 	for range callers {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			for range *calls / callers {
 				if err := d.checkScore(conn); err != nil && lost.Add(1) == 1 {
 					t.Log(err)
 				}
 			}
-		}()
+		})
 	}
 	group.Wait()
 

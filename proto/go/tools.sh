@@ -7,15 +7,15 @@
 #   tools.sh test [FLAGS]   go test, with KVATLAS_BINARY and KVATLAS_ENGINE_SIM, by default debug builds
 #   tools.sh go ARGUMENTS   any go command, for the module in the current folder
 #
-# On Debian, Go and all libraries come from the packages of Debian 13, and no module proxy is needed.
-# Other systems need Go on the path. `generate` and `lint` need buf, which ./test.sh --prepare installs.
+# Needs Go on the path. On Debian, the libraries and generators come from the packages of Debian 13, and no
+# module proxy is needed. `generate` and `lint` need buf, which ./test.sh --prepare installs.
 set -euo pipefail
 
 module="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
 target="$(cd "$module/../.." && mkdir -p "${CARGO_TARGET_DIR:-target}" && cd "${CARGO_TARGET_DIR:-target}" && pwd)"
 tools="$target/tools/go"
 libraries="$tools/usr/share/gocode/src"
-PATH="$tools/usr/lib/go-1.24/bin:$tools/usr/bin:$PATH:$target/tools/bin"
+PATH="$tools/usr/bin:$PATH:$target/tools/bin"
 
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
@@ -23,6 +23,16 @@ trap 'rm -rf "$scratch"' EXIT
 fail() {
   printf 'proto/go/tools.sh: %s\n' "$*" >&2
   exit 1
+}
+
+require_go() {
+  local needed found
+  needed="$(sed -n 's/^go //p' "$module/go.mod")"
+  command -v go >/dev/null 2>&1 || fail "go is missing; install Go $needed or newer, https://go.dev/dl"
+
+  found="$(GOTOOLCHAIN=local go env GOVERSION)"
+  printf '%s\n' "go$needed" "$found" | sort --version-sort --check=quiet ||
+    fail "the path has $found; install Go $needed or newer, https://go.dev/dl"
 }
 
 required_modules() {
@@ -50,7 +60,7 @@ unpack_debian_packages() (
   [ "$(id -u)" -ne 0 ] || chown _apt .
   echo "deb [target=Packages] $1 trixie main" >sources.list
   "${apt[@]}" update
-  "${apt[@]}" download golang-1.24-{go,src} protoc-gen-go{,-grpc} \
+  "${apt[@]}" download protoc-gen-go{,-grpc} \
     golang-google-{grpc,protobuf,genproto}-dev golang-golang-x-{net,sys,text}-dev
   for package in ./*.deb; do
     dpkg --extract "$package" "$tools"
@@ -67,7 +77,6 @@ unpack_debian_packages() (
 
 # These are Debian's versions. The commit is that of grpc-go 1.64.0.
 compile_generators() {
-  command -v go >/dev/null 2>&1 || fail "go is missing; install Go 1.22 or newer, https://go.dev/dl"
   GOBIN="$tools/usr/bin" go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.5
   GOBIN="$tools/usr/bin" go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@fa274d779047
 }
@@ -98,7 +107,6 @@ run_go() (
   export GOFLAGS="-buildvcs=false '-gcflags=all=-N -l -dwarf=false'"
 
   if [ -d "$libraries" ]; then
-    unset GOROOT
     export GOPROXY=off GOTOOLCHAIN=local GOWORK="$scratch/go.work"
     rm -f "$GOWORK"
     go work init "$PWD"
@@ -149,5 +157,6 @@ case "${1:-}" in
   *) fail "unknown arguments: $*; expected install, generate, lint, test or go" ;;
 esac
 
+require_go
 install_tools
 "${action[@]}"

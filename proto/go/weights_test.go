@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protojson"
-	"google.golang.org/protobuf/proto"
 )
 
 func TestWeightedTokensOfOldScorerMatchGoldenFile(t *testing.T) {
@@ -78,7 +77,7 @@ func TestConnectionFillsInWeightedTokensOfCallsAndStreams(t *testing.T) {
 
 func TestWeightedMatchesRankReadyRowsByScorersOwnNumber(t *testing.T) {
 	row := func(address string, reusable, weighted uint32) *EndpointScore {
-		return &EndpointScore{Address: address, ReusableTokens: reusable, WeightedTokens: proto.Uint32(weighted)}
+		return &EndpointScore{Address: address, ReusableTokens: reusable, WeightedTokens: new(weighted)}
 	}
 	response := &ScoreResponse{Endpoints: []*EndpointScore{
 		row("stopped", 999, 999), row("on disk", 800, 400), row("weight 0", 800, 0), row("hybrid", 0, 720),

@@ -3,7 +3,7 @@
 #   docker build -f router/llm-d/Dockerfile -t kvatlas-llm-d-epp .
 #
 # With --platform, the builder compiles for that platform and needs no emulator.
-ARG BUILDER=docker.io/library/golang:1.27.3
+ARG BUILDER=docker.io/library/golang:1.27
 ARG BASE=gcr.io/distroless/static-debian13:nonroot
 
 FROM --platform=${BUILDPLATFORM} ${BUILDER} AS build

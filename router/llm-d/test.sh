@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints and tests the plugin for llm-d. Each command installs what it needs.
+# Lints and tests the plugin for llm-d. Needs Go, and each command installs the rest.
 #
 #   test.sh                   the lints, and all tests with the race detector
 #   test.sh test [FLAGS]      only the plugin's tests; the flags go to `go test`
@@ -33,15 +33,11 @@ prepare_programs() {
   export KVATLAS_BINARY KVATLAS_ENGINE_SIM KVATLAS_ENVOY
 }
 
-# Any Go from 1.21 on downloads the version that go.mod names.
 prepare_go() {
-  if ! command -v go >/dev/null 2>&1; then
-    "$root/proto/go/tools.sh" install
-    PATH="$PATH:$(compgen -G "$target/tools/go/usr/lib/go-*/bin")"
-  fi
+  command -v go >/dev/null 2>&1 ||
+    fail "go is missing; install Go $(sed -n 's/^go //p' "$module/go.mod") or newer, https://go.dev/dl"
 
-  GOTOOLCHAIN="$(sed -n 's/^toolchain //p' "$module/go.mod")"
-  export GOTOOLCHAIN GOGC=400 GOCACHE="${GOCACHE:-$target/go-cache}" GOWORK=off
+  export GOGC=400 GOCACHE="${GOCACHE:-$target/go-cache}" GOWORK=off
   export KVATLAS_LLM_D_PICKER="$target/llm-d/epp"
   cd "$module"
 }
@@ -53,9 +49,8 @@ use_race_detector() {
 }
 
 lint() {
-  ! "$(go env GOROOT)/bin/gofmt" -l . | grep . || fail "these files are not formatted; run go fmt ./..."
+  ! gofmt -l . | grep . || fail "these files are not formatted; run go fmt ./..."
   go mod tidy -diff || fail "go.mod or go.sum is out of date; run go mod tidy"
-  grep -qF "golang:${GOTOOLCHAIN#go}" Dockerfile || fail "the Dockerfile does not build with $GOTOOLCHAIN"
   go vet ./...
 }
 
@@ -76,7 +71,7 @@ case "${1:-}" in
   "")
     use_race_detector
     lint
-    # The client's own go.mod names its oldest grpc-go. Here its tests meet that of llm-d.
+    # On Debian, ./test.sh tests the client with Debian's grpc-go. Here its tests meet that of go.mod.
     run_tests ./... example.com/kvatlas/...
     ;;
   test)
