@@ -7,9 +7,9 @@
 #   ./test.sh --scripts   only the lints of Python, JavaScript and shell files
 #   ./test.sh --alone     checks every crate by itself, without the features of tests
 #
-# Needs a Rust toolchain with rustfmt and clippy. On Debian and its relatives, the system
-# packages that a mode needs are installed, with sudo where that asks for no password. All
-# other tools go below target/. On other systems than Debian itself, a full run also needs Go.
+# Needs a Rust toolchain with rustfmt and clippy. A full run also needs Python 3.15, Go 1.27 and
+# Node.js 26. On Debian and its relatives, the system packages that a mode needs are installed,
+# with sudo where that asks for no password. All other tools go below target/.
 #
 # Rust's lints fail the run with CI's version of Rust, or with CI=true. Otherwise they only warn.
 set -euo pipefail
@@ -91,6 +91,20 @@ fail() {
   exit 1
 }
 
+# Arguments: the language, its oldest supported version, and its program.
+require_version() {
+  local found
+  found="$("$3" --version 2>/dev/null | grep -om1 '[0-9][0-9.]*')" || fail "$3 is missing; install $1 $2 or newer"
+  printf '%s\n' "$2" "$found" | sort --version-sort --check=quiet ||
+    fail "$3 has version $found; install $1 $2 or newer"
+}
+
+# Debian's packages of these are too old.
+require_interpreters() {
+  require_version Python "$(<.python-version)" python3
+  require_version Node.js 26 node
+}
+
 # Each of these three functions prints the Debian packages that a mode needs and the machine lacks.
 missing_for_quick() {
   command -v cc >/dev/null 2>&1 || echo build-essential
@@ -99,11 +113,7 @@ missing_for_quick() {
 }
 
 missing_for_scripts() {
-  command -v python3 >/dev/null 2>&1 || echo python3
-  # ensurepip is what Debian leaves out of a Python without venv.
-  python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || echo python3-venv
   [ -z "$(scripts sh)" ] || command -v shellcheck >/dev/null 2>&1 || echo shellcheck
-  [ -z "$(scripts js)" ] || command -v npm >/dev/null 2>&1 || echo npm
 }
 
 missing_for_all() {
@@ -136,12 +146,14 @@ install_packages() {
 # Arguments: the folder, its requirements, and the modules that show that it works.
 # A finished environment keeps a copy of what it was made from.
 prepare_python() {
-  if ! cmp -s "$2" "$1/made-from.txt" || ! "$1/bin/python" -c "import $3"; then
+  local made_from
+  made_from="$(python3 --version && cat "$2")"
+  if ! cmp -s - "$1/made-from.txt" <<<"$made_from" || ! "$1/bin/python" -c "import $3"; then
     rm -rf "$1"
-    python3 -m venv "$1" || fail "no Python environment; install python3-venv"
+    python3 -m venv "$1" || fail "no Python environment; install Python's module venv"
     "$1/bin/python" -m pip install --quiet --no-compile --disable-pip-version-check \
       --requirement "$2" || fail "the Python packages could not be installed"
-    cp "$2" "$1/made-from.txt"
+    echo "$made_from" >"$1/made-from.txt"
   fi
 }
 
@@ -220,7 +232,7 @@ unpack_promtool() (
 
 # The package is that of buf's own makers.
 install_buf() {
-  npm install --silent --prefix "$tools/buf" @bufbuild/buf@1.66 &&
+  npm install --silent --prefix "$tools/buf" @bufbuild/buf@1.76 &&
     ln -sf ../buf/node_modules/.bin/buf "$tools/bin/"
 }
 
@@ -252,8 +264,7 @@ prepare_programs() {
 }
 
 prepare_nextest() {
-  # This version still compiles with the oldest supported Rust.
-  prepare_tool cargo-nextest cargo-nextest=0.9 compile_tool cargo-nextest@0.9.128
+  prepare_tool cargo-nextest cargo-nextest=0.9 compile_tool 'cargo-nextest@^0.9.155'
 }
 
 prepare_tools() {
@@ -261,9 +272,9 @@ prepare_tools() {
   prepare_linters
   prepare_tool helm kubernetes-helm=4.2 download_helm
   prepare_tool promtool "" unpack_promtool
-  prepare_tool buf buf=1.66 install_buf
+  prepare_tool buf "" install_buf
   prepare_tool actionlint actionlint=1.7 download_actionlint
-  prepare_tool cargo-deny cargo-deny=0.19 compile_tool 'cargo-deny@^0.19'
+  prepare_tool cargo-deny 'cargo-deny>=0.19' compile_tool 'cargo-deny@^0.22'
   proto/go/tools.sh install
 }
 
@@ -271,6 +282,15 @@ prepare_tools() {
 scripts() {
   find . -type d \( -name target -o -name '.?*' -o -exec test -e '{}/CACHEDIR.TAG' -o -e '{}/pyvenv.cfg' \; \) -prune \
     -o -name "*.$1" -print | cut -c3- | { grep -vxFf <(grep -v '^#' lint/unchecked.txt) || true; } | sort
+}
+
+# Argument: a folder. lint/ruff.toml has the reasons for the older versions. mypy cannot check for 3.9.
+oldest_python() {
+  case "$1" in
+    loadtest/live | loadtest/nodes | loadtest/outcome | loadtest/record | loadtest/routers) echo 3.12 ;;
+    proto/python/* | testdata/*) echo 3.12 ;;
+    *) cat .python-version ;;
+  esac
 }
 
 lint_scripts() {
@@ -281,18 +301,19 @@ lint_scripts() {
   # Scripts import their neighbours by name, so each folder is a program of its own.
   for folder in $(dirname "${files[@]}" | sort -u); do
     printf '%s\n' "${files[@]}" | grep -x "$folder/[^/]*" |
-      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache"
+      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache" \
+        --python-version "$(oldest_python "$folder")"
   done
   scripts sh | xargs -r shellcheck
   mapfile -t files < <(scripts js)
   if [ "${#files[@]}" -gt 0 ]; then
     # The configuration lies beside the packages that it imports.
     cp lint/eslint.config.mjs "$linters"
-    npm install --silent --prefix "$linters" eslint@9 @eslint/js@9 globals@16 typescript@5
+    npm install --silent --prefix "$linters" eslint@10 @eslint/js@10 globals@17 typescript@7
     "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/clients/*.mjs
     # Only files with this comment are checked, so those that they import need no types.
     ! grep -Lx '// @ts-check' "${files[@]}" | grep . || fail "begin these files with // @ts-check"
-    "$linters/node_modules/.bin/tsc" --allowJs --noEmit --strict --skipLibCheck --target es2022 --module es2022 "${files[@]}"
+    "$linters/node_modules/.bin/tsc" --allowJs --noEmit --strict --skipLibCheck --target esnext --module esnext "${files[@]}"
   fi
 }
 
@@ -353,10 +374,11 @@ test_and_lint() {
   printf '\n=== All passed\n'
 }
 
-command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.90 or newer, https://rustup.rs"
+command -v cargo >/dev/null 2>&1 || fail "cargo is missing; install Rust 1.100 or newer, https://rustup.rs"
 
 case "$*" in
   "")
+    require_interpreters
     prepare_programs missing_for_all
     # Without a developer's build to reuse, as in CI, one pass compiles and lints each crate.
     if ! compgen -G "$target/debug/incremental/*" >/dev/null; then
@@ -376,6 +398,7 @@ case "$*" in
     test_and_lint quick lint_rust
     ;;
   --prepare)
+    require_interpreters
     prepare_programs missing_for_all
     prepare_nextest
     prepare_tools
@@ -383,6 +406,7 @@ case "$*" in
     ;;
   --scripts)
     section "Scripts"
+    require_interpreters
     install_packages missing_for_scripts
     prepare_linters
     lint_scripts

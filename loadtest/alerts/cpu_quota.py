@@ -10,7 +10,7 @@ from deployment import Failure
 PERIOD_MICROSECONDS = 10_000
 
 
-def confine(process: "subprocess.Popen[bytes]", cores: float, cleanup: ExitStack) -> None:
+def confine(process: subprocess.Popen[bytes], cores: float, cleanup: ExitStack) -> None:
     """Moves the process into a new child of this program's cgroup. The cleanup kills it."""
     quota = round(cores * PERIOD_MICROSECONDS)
     own = Path("/proc/self/cgroup").read_text()

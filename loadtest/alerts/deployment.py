@@ -40,7 +40,7 @@ class Deployment:
         files = ["--config.file=prometheus.yaml", "--storage.tsdb.path=prometheus"]
         self.start_process("prometheus", ["prometheus", *files, f"--web.listen-address={self.prometheus_address}"])
 
-    def start_process(self, name: str, command: list[str]) -> "subprocess.Popen[bytes]":
+    def start_process(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
         environment = {**os.environ, "TMPDIR": str(self.folder), "HF_HUB_OFFLINE": "1"}
         with (self.folder / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)

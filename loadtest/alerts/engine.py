@@ -21,7 +21,7 @@ class Behaviour(Enum):
 class Engine(ThreadingHTTPServer):
     request_queue_size = 256
 
-    def __init__(self, handler: "type[Handler] | None" = None) -> None:
+    def __init__(self, handler: type[Handler] | None = None) -> None:
         super().__init__(("127.0.0.1", 0), handler or Handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.behaviour = Behaviour.WORKS

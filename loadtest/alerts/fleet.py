@@ -19,7 +19,7 @@ IGNORED_ALERT = "KVAtlasFinding"
 
 @dataclass
 class Gateway:
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     clients_address: str
     operators_address: str
     # Each gateway has engines of its own, which stand for its links to a common pool. So a scenario

@@ -41,7 +41,7 @@ class Pod:
     role: str
     host: str
     name: str = ""
-    process: "subprocess.Popen[bytes] | None" = None
+    process: subprocess.Popen[bytes] | None = None
     # Whether its Service sends it calls and connections.
     is_ready: bool = False
 
@@ -50,7 +50,7 @@ class Pod:
 class EnginePod:
     address: str
     listens: bool
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
 
 
 @dataclass

@@ -7,9 +7,8 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 PATIENCE = 300
 
 
@@ -36,7 +35,7 @@ def run(*command: str, text: str | None = None) -> str:
     return done.stdout
 
 
-def wait_for(what: str, attempt: Callable[[], T]) -> T:
+def wait_for[T](what: str, attempt: Callable[[], T]) -> T:
     """Repeats `attempt` until it returns something true. Its failures count as "not yet"."""
     until = time.monotonic() + PATIENCE
     last: object = None

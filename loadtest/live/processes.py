@@ -14,9 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from http.client import IncompleteRead
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 # Python engines take minutes to start on a busy machine.
 START_SECONDS = 900
@@ -68,7 +66,7 @@ def ask(address: str, path: str, body: object = None, key: str | None = None, he
         return None
 
 
-def wait_for(what: str, find: Callable[[], T | None], seconds: float = 60, pause: float = 0.2) -> T:
+def wait_for[T](what: str, find: Callable[[], T | None], seconds: float = 60, pause: float = 0.2) -> T:
     deadline = time.monotonic() + seconds
     while not (found := find()):
         if time.monotonic() > deadline:

@@ -1,5 +1,7 @@
 """Engines that read an adapter's name as vLLM 0.36 and SGLang 1.0.1 do. An answer's text names its weights."""
 
+from __future__ import annotations
+
 import json
 import threading
 import unittest

@@ -3,6 +3,8 @@
 `KVATLAS_BINARY` names the program. `loadtest-engine-sim` lies beside it, or where `ENGINE_SIM` says.
 """
 
+from __future__ import annotations
+
 import atexit
 import json
 import os
@@ -62,7 +64,7 @@ def free_address() -> str:
     raise AssertionError("no free port on 127.0.0.1")
 
 
-def start(test: unittest.TestCase, command: list[Any], **options: Any) -> "subprocess.Popen[bytes]":
+def start(test: unittest.TestCase, command: list[Any], **options: Any) -> subprocess.Popen[bytes]:
     """The process ends with the test."""
     process = subprocess.Popen([str(word) for word in command], **options)
     test.addCleanup(process.communicate)
