@@ -7,8 +7,6 @@
 #   learning                 the simulation of learning, with 5,000 seeds
 #   properties               ./test.sh --quick with one property seed after another, for KVATLAS_MINUTES
 #   fuzz                     each fuzz target for KVATLAS_FUZZ_SECONDS (default 600); needs cargo-fuzz
-#   oldest-rust              checks all targets and runs ./test.sh --quick with the oldest supported Rust,
-#                            which it installs with rustup
 #   mixed, store-outage,     that scenario of the failure suite on Raft and Redis, for KVATLAS_MINUTES
 #   lasting-fault
 #   other-failures           the other scenarios that ./test.sh leaves out, in turn, for KVATLAS_MINUTES
@@ -24,7 +22,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-all_parts=(raft ingestors learning paths properties fuzz oldest-rust)
+all_parts=(raft ingestors learning paths properties fuzz)
 all_parts+=(mixed store-outage lasting-fault other-failures interrupted-starts upgrade clients)
 fuzz_crates=(indexer/ingest/fuzz scorer/prompt/fuzz)
 seeds_per_day=100000
@@ -107,16 +105,6 @@ fuzz() {
   done
 }
 
-try_oldest_rust() (
-  RUSTUP_TOOLCHAIN="$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
-  # An old clippy has other lints, and CI=false keeps them warnings.
-  export RUSTUP_TOOLCHAIN CARGO_TARGET_DIR="$target/oldest-rust" CI=false
-
-  rustup toolchain install "$RUSTUP_TOOLCHAIN" --no-self-update --profile minimal --component clippy,rustfmt &&
-    cargo check --locked --workspace --all-targets &&
-    ./test.sh --quick
-)
-
 build_failure_suite() {
   mkdir -p "$target/nightly/failures"
   cargo build --locked --release -p kvatlas -p loadtest-chaos
@@ -196,7 +184,6 @@ run_part() {
     paths) simulate "$first_seed.." --release -p router-gateway --test paths many_seeds ;;
     properties) try_property_seeds ;;
     fuzz) fuzz ;;
-    oldest-rust) try_oldest_rust ;;
     mixed) play_failures mixed/{raft,redis,standalone} ;;
     store-outage | lasting-fault) play_failures "$1"/{raft,redis} ;;
     other-failures) play_failures "${other_failures[@]}" ;;

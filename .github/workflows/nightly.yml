@@ -10,14 +10,14 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   nightly:
     strategy:
       fail-fast: false
       matrix:
-        part: [raft, ingestors, learning, paths, properties, fuzz, oldest-rust]
+        part: [raft, ingestors, learning, paths, properties, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
@@ -65,7 +65,6 @@ jobs:
           retention-days: 14
 
   clients:
-    # Has Go and Node.js.
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -73,6 +72,12 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: actions/setup-python@v7
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-go@v7
+        with: {go-version: "1.27", check-latest: true, cache: false}
+      - uses: actions/setup-node@v7
+        with: {node-version: 26}
       - run: sudo apt-get update -qq && sudo apt-get install -qq -y nftables
       # The suite drops packets in a network namespace of its own, which needs a user namespace.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -13,7 +13,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
   IMAGE: ghcr.io/${{ github.repository }}
 
 jobs:
@@ -46,6 +46,8 @@ jobs:
           rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
           sudo apt-get update -qq
           sudo apt-get install -qq -y podman
+      - uses: actions/setup-python@v7
+        with: {python-version-file: .python-version}
       - run: deploy/release/licenses.sh
       - run: deploy/release/wheel.sh
       - run: deploy/release/client.sh

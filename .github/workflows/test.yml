@@ -11,13 +11,13 @@ permissions:
 
 env:
   # Pinned, because a newer clippy has new lints and every warning is an error. test.sh reads this line.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # Debian, because test.sh knows its names of packages.
-    container: debian:12
+    # Debian, because test.sh knows its names of packages. setup-python has no builds for Debian.
+    container: python:3.15-slim-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
@@ -29,17 +29,23 @@ jobs:
           curl --proto '=https' -fsS https://sh.rustup.rs |
             sh -s -- -y --profile minimal --default-toolchain "$RUSTUP_TOOLCHAIN" -c clippy,rustfmt
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+      - uses: actions/setup-go@v7
+        with: {go-version: "1.27", check-latest: true, cache: false}
+      # Node.js links against this library.
+      - run: apt-get install -qq -y libatomic1
+      - uses: actions/setup-node@v7
+        with: {node-version: 26}
       # Keeps compiled dependencies until the toolchain or the lock file changes.
       - uses: Swatinem/rust-cache@v2
         with:
           cache-on-failure: true
       # Caches are saved in reverse order, so the tools are saved before rust-cache prunes target/.
-      - uses: actions/cache@v5
+      - uses: actions/cache@v6
         with:
           path: target/tools
           key: tools-${{ runner.arch }}-${{ hashFiles('test.sh', 'proto/go/tools.sh', 'proto/go/go.mod') }}
       - run: ./test.sh
-      - uses: actions/cache@v5
+      - uses: actions/cache@v6
         with:
           path: |
             ~/go/pkg/mod

@@ -9,15 +9,19 @@ on:
 permissions:
   contents: read
 
+env:
+  RUSTUP_TOOLCHAIN: 1.100.1
+
 jobs:
   newest-grpc-go:
-    # Has Go.
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-go@v7
+        with: {go-version: "1.27", check-latest: true, cache: false}
       - working-directory: proto/go
         run: |
           go mod tidy -diff
@@ -27,7 +31,6 @@ jobs:
 
   # Cargo.toml pins these crates, because KVAtlas depends on their internals.
   newest-pinned-crates:
-    # Has Rust.
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     strategy:
@@ -44,6 +47,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Update to the newest releases
         run: |
           for crate in ${{ matrix.crates }}; do
@@ -54,14 +58,15 @@ jobs:
       - run: cargo test -p ${{ matrix.used-by }}
 
   engines-and-advisories:
-    # Has Rust, and the Python 3.12 that the engines need.
+    # Has the Python 3.12 that the engines need.
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - run: cargo install --locked --debug 'cargo-deny@^0.19'
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo install --locked --debug 'cargo-deny@^0.22'
       - name: Build KVAtlas, and leave the disk to the engines
         run: |
           cargo build --locked --release --bin kvatlas

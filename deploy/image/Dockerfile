@@ -12,7 +12,7 @@
 #   docker build -f deploy/image/Dockerfile -t kvatlas --build-arg BINARY=target/dist/kvatlas .
 #
 # BUILDER may then be any image with a shell.
-ARG BUILDER=docker.io/library/rust:1.95-trixie
+ARG BUILDER=docker.io/library/rust:1.100-trixie
 ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 FROM ${BUILDER} AS build

@@ -1,7 +1,7 @@
 # Simulated engines for this suite. From the repository's root:
 #
 #   docker build -f loadtest/cluster/Dockerfile -t REGISTRY/kvatlas-engine:1 .
-FROM docker.io/library/rust:1.95-trixie AS build
+FROM docker.io/library/rust:1.100-trixie AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked -p loadtest-engines --bin loadtest-engine-sim
