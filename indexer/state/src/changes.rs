@@ -26,7 +26,7 @@ pub(crate) struct ChangeApplier<'a, 'c> {
     pub(crate) context: &'a mut BorrowedIndexFields<'c>,
     /// The command's spaces, and their indexes in the publisher's list once looked up.
     pub(crate) spaces: &'a [KeySpace],
-    pub(crate) indexes: SmallVec<[Option<u16>; 4]>,
+    pub(crate) indexes: SmallVec<Option<u16>, 4>,
     /// Whether a search during this message has found every key space in use.
     pub(crate) are_all_spaces_used: bool,
 }
@@ -46,7 +46,7 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
         context: &'a mut BorrowedIndexFields<'c>,
         spaces: &'a [KeySpace],
     ) -> Self {
-        let indexes = SmallVec::from_elem(None, spaces.len());
+        let indexes = smallvec::from_elem(None, spaces.len());
         Self {
             state,
             context,
@@ -125,7 +125,7 @@ impl<'a, 'c> ChangeApplier<'a, 'c> {
         }
 
         // A group that takes no part in memberships has only markers.
-        let markers: SmallVec<[EngineHash; PREFETCHED_BLOCKS]> = hashes
+        let markers: SmallVec<EngineHash, PREFETCHED_BLOCKS> = hashes
             .iter()
             .map(|hash| marker_hash(removal.group, *hash))
             .collect();

@@ -23,8 +23,8 @@ pub(crate) struct Group {
 /// copies. The first column is the cheapest, because a run's masks hold it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KnownCacheGroups {
-    list: SmallVec<[Group; 1]>,
-    excluded: SmallVec<[u16; 4]>,
+    list: SmallVec<Group, 1>,
+    excluded: SmallVec<u16, 4>,
 }
 
 /// The effect of a store in a group.
@@ -50,8 +50,8 @@ impl KnownCacheGroups {
 
     /// Restores the groups of an image.
     pub(crate) fn restore(&mut self, list: &[Group], excluded: &[u16]) {
-        self.list = SmallVec::from_slice(list);
-        self.excluded = SmallVec::from_slice(excluded);
+        self.list = list.into();
+        self.excluded = excluded.into();
     }
 
     /// Columns of the groups that a member on `medium` must have copies in.

@@ -66,7 +66,7 @@ pub(crate) fn apply_messages(
 }
 
 fn prefetch(state: &PublisherState, messages: &[Message]) {
-    let mut held = SmallVec::<[EngineHash; PREFETCHED_BLOCKS]>::new();
+    let mut held = SmallVec::<EngineHash, PREFETCHED_BLOCKS>::new();
 
     for change in messages.iter().flat_map(|message| &message.changes) {
         match change {

@@ -121,8 +121,8 @@ impl ProposalQueue {
         let mut batch = stamped(batch, clock);
         self.first_release.apply(&mut batch);
         // Plain data: postcard cannot fail.
-        let encoded = postcard::to_extend(batch.as_ref(), Vec::with_capacity(bytes));
-        let encoded = encoded.expect("a batch encodes");
+        let mut encoded = Vec::with_capacity(bytes);
+        postcard::to_extend(batch.as_ref(), &mut encoded).expect("a batch encodes");
 
         let deadline = self.cluster.settings.tuning.append_timeout;
         let appended = tokio::time::timeout(deadline, self.propose(encoded.into())).await;

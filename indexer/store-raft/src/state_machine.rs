@@ -282,6 +282,7 @@ impl SharedStateMachine {
     }
 
     /// Installs a snapshot from the leader, on the disk first. The purge of the log waits for it.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn install(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
         let _applying = self.applying.acquire().await;
         let saved = self.disk.save_snapshot(snapshot.clone()).await;

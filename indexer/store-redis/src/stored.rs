@@ -134,8 +134,7 @@ impl CheckpointPieceWriter {
 
     /// Adds an image piece, and returns the value's new length.
     pub(crate) fn push(&mut self, piece: &ImagePiece) -> Result<usize, LinkError> {
-        let bytes = std::mem::take(&mut self.bytes);
-        self.bytes = postcard::to_extend(piece, bytes).map_err(|_| LinkError::Malformed {
+        postcard::to_extend(piece, &mut self.bytes).map_err(|_| LinkError::Malformed {
             what: "an image piece",
         })?;
         Ok(self.bytes.len())
@@ -173,7 +172,9 @@ pub(crate) fn decode_piece(
 }
 
 fn encode(format: u8, value: &impl Serialize, what: &'static str) -> Result<Vec<u8>, LinkError> {
-    postcard::to_extend(value, vec![format]).map_err(|_| LinkError::Malformed { what })
+    let mut bytes = vec![format];
+    postcard::to_extend(value, &mut bytes).map_err(|_| LinkError::Malformed { what })?;
+    Ok(bytes)
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8], what: &'static str) -> Result<T, LinkError> {

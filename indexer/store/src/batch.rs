@@ -305,7 +305,7 @@ mod tests {
             commands in proptest::collection::vec(command(), 0..5)
         ) {
             let batch = Batch { commands };
-            let encoded = postcard::to_stdvec(&batch).expect("encodes");
+            let encoded = postcard::to_vec(&batch).expect("encodes");
             prop_assert!(encoded.len() <= batch_weight(&batch));
         }
     }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use loadtest_engines::{Engine, Population};
 use loadtest_testbed::{Port, ResidentMemory, Role, Testbed, retry};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::Settings;
 use crate::client::{Client, matched};

@@ -8,7 +8,7 @@ use anyhow::Result;
 use loadtest_engines::{Engine, Population, Ports, Prompt};
 use loadtest_testbed::free_ports;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

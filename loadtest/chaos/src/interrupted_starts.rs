@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use loadtest_testbed::Testbed;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use self::originals::Originals;
@@ -84,7 +84,7 @@ fn draw_trials(
     let mut trials = Vec::new();
     for first in faults.iter().filter(is_wanted) {
         let further = random.random_range(1..FAULTS_PER_TRIAL_MAX);
-        let chain = std::iter::once(first).chain(faults.choose_multiple(random, further));
+        let chain = std::iter::once(first).chain(faults.sample(random, further));
         trials.push(chain.cloned().collect());
         trials.push(vec![first.clone()]);
     }

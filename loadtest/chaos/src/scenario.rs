@@ -20,7 +20,7 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub(crate) use self::large_engine::MODEL as LARGE_MODEL;
 pub(crate) use self::lasting::{CUT_OFF_ENGINE, LastingFault};

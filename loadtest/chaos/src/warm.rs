@@ -12,7 +12,7 @@ use loadtest_engines::{Cache, Engine, Population, Ports, Prompt};
 use loadtest_testbed::{free_ports, retry, retry_promptly};
 use proto_api::v1::{EndpointInfo, Trust};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use simulator::engine::{
     CacheEvent, ChainedBlockHash, Extras, Hasher, StoredBlockRun, VllmVersion,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use dynamo_kv_router::protocols::{LocalBlockHash, compute_next_seq_hash};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::trace::{BlockEventKind, Block, Event, ContextOrUserBlocks, LookupCase, Trace};
 

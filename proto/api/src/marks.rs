@@ -47,10 +47,8 @@ impl PromptCheckpoint {
 
     #[must_use]
     pub fn unpack(packed: &[u8]) -> Vec<Self> {
-        packed
-            .chunks_exact(CHECKPOINT_BYTES)
-            .map(Self::unpack_one)
-            .collect()
+        let (whole, _) = packed.as_chunks::<CHECKPOINT_BYTES>();
+        whole.iter().map(|bytes| Self::unpack_one(bytes)).collect()
     }
 
     fn unpack_one(mut bytes: &[u8]) -> Self {

@@ -238,7 +238,7 @@ mod tests {
                 assert_eq!(inflated(&body, piece, text.len()).unwrap(), text);
             }
             assert!(inflated(&body, usize::MAX, text.len() - 1).is_err());
-            let mut damaged = body.clone();
+            let mut damaged = body;
             damaged[20] ^= 0xff;
             assert_ne!(inflated(&damaged, 64, text.len()).ok(), Some(text.clone()));
         }

@@ -353,7 +353,7 @@ fn sample_of(key: BlockKey) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

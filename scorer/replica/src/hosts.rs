@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 #[derive(Debug, Default)]
 pub(crate) struct Hosts {
     hasher: RandomState,
-    slots: HashMap<AddressHash, SmallVec<[usize; 2]>>,
+    slots: HashMap<AddressHash, SmallVec<usize, 2>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -21,7 +21,7 @@ use proto_model::{
 };
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use scorer_index::IndexLimits;
 use scorer_prompt::{
     ChatRequest, LibrarySettings, Model, ModelLibrary, ModelLocation, ModelSource, RequestLimits,
@@ -201,11 +201,15 @@ impl Fleet {
     async fn publish(&mut self, tokens: &[u32]) {
         let space = space();
         let (mut chain, scope) = (ContentChainHasher::root(), space.scope().0);
-        let blocks = tokens.chunks_exact(BLOCK as usize).map(|block| {
-            let local = LocalHash::of(block, &[]);
-            let hash = EngineHash(chain.push(local) ^ scope);
-            StoredBlock { hash, local }
-        });
+        let blocks = tokens
+            .as_chunks::<{ BLOCK as usize }>()
+            .0
+            .iter()
+            .map(|block| {
+                let local = LocalHash::of(block, &[]);
+                let hash = EngineHash(chain.push(local) ^ scope);
+                StoredBlock { hash, local }
+            });
         let stored = Change::Stored {
             space: 0,
             medium: Medium::Gpu,

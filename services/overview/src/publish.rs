@@ -62,7 +62,7 @@ async fn publish(overview: &Overview, member: &LiveViewMember) {
 
     let mut rate_limiter = StatusRateLimiter::default();
     let mut pools = None;
-    for second in 0.. {
+    for second in 0..usize::MAX {
         tick.tick().await;
         if rate_limiter.are_pools_due(second) {
             pools = overview.parts.pool.as_ref().map(PickerStatusSources::list);

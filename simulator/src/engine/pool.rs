@@ -24,7 +24,7 @@ pub struct Pool {
     /// Blocks that hold no prefix go to the front of the queue, not to its end.
     takes_empty_first: bool,
     /// Several blocks may hold the same prefix. Lookups return the oldest.
-    cached: HashMap<ChainedBlockHash, SmallVec<[BlockId; 2]>>,
+    cached: HashMap<ChainedBlockHash, SmallVec<BlockId, 2>>,
 }
 
 #[derive(Debug, Clone, Default)]

@@ -200,11 +200,8 @@ pub(super) fn hashes(
 /// The fast path: reads the leading 64-bit numbers, usually all. Returns the bytes consumed.
 fn plain_hashes(bytes: &[u8], most: usize, hashes: &mut Vec<EngineHash>) -> usize {
     let mut read = 0;
-    for value in bytes.chunks_exact(9).take(most) {
-        let [U64, number @ ..] = value else { break };
-        let Ok(number) = <[u8; 8]>::try_from(number) else {
-            break;
-        };
+    for value in bytes.as_chunks::<9>().0.iter().take(most) {
+        let &[U64, number @ ..] = value else { break };
         hashes.push(EngineHash(u64::from_be_bytes(number)));
         read += 9;
     }

@@ -14,7 +14,7 @@ const SPACES_PER_COMMAND: usize = 64;
 pub(crate) struct PendingMessage {
     /// Its changes name key spaces by their index in `spaces`.
     pub(crate) message: Message,
-    pub(crate) spaces: SmallVec<[Arc<KeySpace>; 2]>,
+    pub(crate) spaces: SmallVec<Arc<KeySpace>, 2>,
     pub(crate) model: Arc<str>,
     /// Whether the message came from a replay, and so from the running engine.
     pub(crate) replayed: bool,

@@ -21,7 +21,7 @@ pub(crate) struct MessageLimits {
 }
 
 /// The frames of one message. Those of a live message need no allocation.
-pub(crate) type Frames = SmallVec<[Bytes; 3]>;
+pub(crate) type Frames = SmallVec<Bytes, 3>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item {

@@ -14,7 +14,7 @@ pub struct BlockImage {
     pub key: BlockKey,
     /// Index into [`PublisherImage::spaces`](super::PublisherImage::spaces).
     pub space: u16,
-    pub copies: SmallVec<[CopyImage; 4]>,
+    pub copies: SmallVec<CopyImage, 4>,
 }
 
 /// The copies of a block in one group on one medium.

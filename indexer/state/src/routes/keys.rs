@@ -48,7 +48,7 @@ pub(crate) struct RouteKeyLru {
     slots: Vec<RouteLruEntry>,
     by_key: SparseIndex,
     /// Keys of one route have one expiry, so there are few times.
-    due: BTreeMap<u64, SmallVec<[u32; 4]>>,
+    due: BTreeMap<u64, SmallVec<u32, 4>>,
     /// Uses so far.
     uses: u64,
     oldest: u32,

@@ -64,7 +64,7 @@ impl BlockTable {
     pub(crate) fn prefetch_held(&self, hashes: &[EngineHash]) {
         let by_hash = &self.index.by_hash;
         let probes = hashes.iter().map(|hash| by_hash.prefetch(hash.0));
-        self.prefetch_slots(&SmallVec::<[_; PREFETCHED_BLOCKS]>::from_iter(probes));
+        self.prefetch_slots(&SmallVec::<_, PREFETCHED_BLOCKS>::from_iter(probes));
     }
 
     /// Makes the leading blocks whose hash and key are new members, with one copy in the first
@@ -229,7 +229,7 @@ impl BlockTable {
 
     /// Loads the runs to which the probes lead, and then the blocks, whose address is in their run.
     #[inline]
-    fn prefetch_slots(&self, probes: &[ProbeStart]) -> SmallVec<[SlotId; PREFETCHED_BLOCKS]> {
+    fn prefetch_slots(&self, probes: &[ProbeStart]) -> SmallVec<SlotId, PREFETCHED_BLOCKS> {
         let mut ids = SmallVec::new();
         for probe in probes {
             if let Some(id) = self.index.by_hash.guess(*probe) {

@@ -71,7 +71,7 @@ fn a_chain_takes_under_17_bytes_a_block_and_is_restored_as_small_as_it_was() {
     const BLOCKS: u64 = 50_000;
     let state = with_chain(Rules::THIRD, BLOCKS);
 
-    let encoded = state.image().map(|piece| postcard::to_stdvec(&piece));
+    let encoded = state.image().map(|piece| postcard::to_vec(&piece));
     let bytes: usize = encoded.map(|piece| piece.expect("encodes").len()).sum();
     assert!(bytes < 17 * BLOCKS as usize, "{bytes} bytes");
 

@@ -166,7 +166,7 @@ fn command(step: &Step, model: &Naive, clock: &mut u64) -> Option<Command> {
 pub(crate) fn reload(state: &State, limits: StateLimits) -> State {
     let mut restorer = Restorer::new(limits);
     for piece in state.image() {
-        let bytes = postcard::to_stdvec(&piece).expect("encodes");
+        let bytes = postcard::to_vec(&piece).expect("encodes");
         restorer
             .push(postcard::from_bytes(&bytes).expect("decodes"))
             .expect("in order");

@@ -87,7 +87,7 @@ pub(super) fn write_chunks(
 
     let mut buffer = Vec::new();
     for piece in state.image() {
-        let piece = postcard::to_stdvec(&piece)?;
+        let piece = postcard::to_vec(&piece)?;
         buffer.extend_from_slice(&u32::try_from(piece.len())?.to_le_bytes());
         buffer.extend_from_slice(&piece);
 

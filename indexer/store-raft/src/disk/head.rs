@@ -72,8 +72,8 @@ impl Head {
         }
     }
 
-    pub(super) fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
-        Ok(record(SEED, &[&postcard::to_stdvec(self)?]))
+    pub(super) fn encode(&self) -> Result<Vec<u8>, impl std::error::Error + use<>> {
+        postcard::to_vec(self).map(|bytes| record(SEED, &[&bytes]))
     }
 
     /// `None` if these are not the bytes of a head.

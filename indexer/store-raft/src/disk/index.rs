@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use crate::types::{ENTRY_OVERHEAD, TypeConfig, entry_weight};
 
 /// The slots of one entry, in order.
-pub(super) type EntrySlots = SmallVec<[u32; 2]>;
+pub(super) type EntrySlots = SmallVec<u32, 2>;
 
 #[derive(Debug)]
 pub(super) struct EntryLocation {

@@ -94,8 +94,8 @@ pub(super) fn placeholder() -> Vec<u8> {
 }
 
 pub(super) fn encode(entry: &Entry<TypeConfig>) -> Result<Vec<u8>, String> {
-    let buffer = Vec::with_capacity(entry_weight(entry));
-    let bytes = postcard::to_extend(entry, buffer).map_err(|error| error.to_string())?;
+    let mut bytes = Vec::with_capacity(entry_weight(entry));
+    postcard::to_extend(entry, &mut bytes).map_err(|error| error.to_string())?;
     if bytes.len() > ENTRY_MAX {
         let length = bytes.len();
         return Err(format!(

@@ -178,7 +178,7 @@ pub(crate) fn append_entries(
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
     // Plain data of known length: postcard cannot fail.
-    let bytes = postcard::to_allocvec(value).expect("plain data encodes");
+    let bytes = postcard::to_vec(value).expect("plain data encodes");
     Bytes::from(bytes)
 }
 

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -34,7 +34,7 @@ pub(super) struct Network {
 pub(super) fn cut_links(
     machines: usize,
     share: f64,
-    random: &mut impl Rng,
+    random: &mut impl RngExt,
 ) -> BTreeSet<(usize, usize)> {
     let links = (0..machines).flat_map(|from| (0..machines).map(move |to| (from, to)));
     links

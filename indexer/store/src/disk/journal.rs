@@ -69,7 +69,7 @@ impl Journal {
     ) -> Result<Self, OpenError> {
         let path = files::path(directory, FileKind::Journal, revision);
         let content = || {
-            let encoded = postcard::to_stdvec(batch).map_err(io::Error::other)?;
+            let encoded = postcard::to_vec(batch).map_err(io::Error::other)?;
             let mut bytes = file_header(MAGIC, format, revision);
             write_group(
                 &mut bytes,
@@ -105,7 +105,7 @@ impl Journal {
 
     /// Writes one batch as `revision`, durably.
     pub(super) fn append_one(&mut self, revision: Revision, batch: &Batch) -> io::Result<()> {
-        let encoded = postcard::to_stdvec(batch).map_err(io::Error::other)?;
+        let encoded = postcard::to_vec(batch).map_err(io::Error::other)?;
         let written = self.append(revision, std::iter::once(&encoded[..]));
         written.map_err(|(WriteError::Full(error) | WriteError::Failed(error))| error)
     }

@@ -81,7 +81,7 @@ pub fn encode(state: &State, revision: Revision) -> impl Iterator<Item = io::Res
         while buffer.len() < BUFFER
             && let Some(piece) = pieces.next()
         {
-            let payload = postcard::to_stdvec(&piece).map_err(io::Error::other);
+            let payload = postcard::to_vec(&piece).map_err(io::Error::other);
             if let Err(error) = payload.and_then(|payload| write_frame(&mut buffer, &payload)) {
                 return Some(Err(error));
             }

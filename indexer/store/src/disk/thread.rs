@@ -92,7 +92,7 @@ impl JournalHandle {
     }
 
     pub(crate) async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        let encoded = postcard::to_stdvec(batch).map_err(|error| AppendError::Closed {
+        let encoded = postcard::to_vec(batch).map_err(|error| AppendError::Closed {
             reason: format!("cannot encode: {error}"),
         })?;
         let (answer, answered) = oneshot::channel();

@@ -1,7 +1,6 @@
 //! A minimal endpoint picker behind Envoy: it picks round robin and returns bodies unchanged. Its
 //! cost is the cost of the ext_proc protocol.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,11 +15,11 @@ use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_server::{
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_request::Request as Part;
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_response::Response as Answer;
 use envoy_types::pb::envoy::service::ext_proc::v3::{
-    BodyMutation, BodyResponse, CommonResponse, HeaderMutation, HeadersResponse, HttpBody,
-    ProcessingRequest, ProcessingResponse, StreamedBodyResponse, TrailersResponse,
+    BodyResponse, CommonResponse, HeadersResponse, HttpBody, ProcessingRequest, ProcessingResponse,
+    StreamedBodyResponse, TrailersResponse,
 };
+use envoy_types::pb::google::protobuf::Struct;
 use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{Struct, Value};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status, Streaming};
@@ -87,57 +86,53 @@ impl RoundRobinPicker {
             Part::ResponseHeaders(_) => Answer::ResponseHeaders(HeadersResponse::default()),
             Part::ResponseBody(body) => Answer::ResponseBody(unchanged(body)),
             Part::ResponseTrailers(_) => Answer::ResponseTrailers(TrailersResponse::default()),
+            _ => return ProcessingResponse::default(),
         };
-        ProcessingResponse {
-            response: Some(answer),
-            ..ProcessingResponse::default()
-        }
+        message(answer)
     }
 
     fn pick_next(&self) -> ProcessingResponse {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let endpoint = self.endpoints[turn % self.endpoints.len()].to_string();
-        let header = HeaderValueOption {
-            header: Some(HeaderValue {
-                key: DESTINATION.to_owned(),
-                raw_value: endpoint.clone().into_bytes(),
-                ..HeaderValue::default()
-            }),
-            ..HeaderValueOption::default()
-        };
-        let fields = |name: &str, kind| Struct {
-            fields: HashMap::from([(name.to_owned(), Value { kind: Some(kind) })]),
-        };
-        let metadata = fields(DESTINATION, Kind::StringValue(endpoint));
-        ProcessingResponse {
-            dynamic_metadata: Some(fields("envoy.lb", Kind::StructValue(metadata))),
-            response: Some(Answer::RequestHeaders(HeadersResponse {
-                response: Some(CommonResponse {
-                    clear_route_cache: true,
-                    header_mutation: Some(HeaderMutation {
-                        set_headers: vec![header],
-                        ..HeaderMutation::default()
-                    }),
-                    ..CommonResponse::default()
-                }),
-            })),
-            ..ProcessingResponse::default()
-        }
+
+        let mut header = HeaderValue::default();
+        header.key = DESTINATION.to_owned();
+        header.raw_value = endpoint.clone().into_bytes();
+        let mut set_header = HeaderValueOption::default();
+        set_header.header = Some(header);
+
+        let mut headers = HeadersResponse::default();
+        let common = headers.response.insert(CommonResponse::default());
+        common.clear_route_cache = true;
+        common.header_mutation.get_or_insert_default().set_headers = vec![set_header];
+
+        let metadata = one_field(DESTINATION, Kind::StringValue(endpoint));
+        let mut answer = message(Answer::RequestHeaders(headers));
+        answer.dynamic_metadata = Some(one_field("envoy.lb", Kind::StructValue(metadata)));
+        answer
     }
 }
 
+fn message(answer: Answer) -> ProcessingResponse {
+    let mut message = ProcessingResponse::default();
+    message.response = Some(answer);
+    message
+}
+
+fn one_field(name: &str, kind: Kind) -> Struct {
+    let mut fields = Struct::default();
+    fields.fields.entry(name.to_owned()).or_default().kind = Some(kind);
+    fields
+}
+
 fn unchanged(body: HttpBody) -> BodyResponse {
-    let streamed = StreamedBodyResponse {
-        body: body.body,
-        end_of_stream: body.end_of_stream,
-        ..StreamedBodyResponse::default()
-    };
-    BodyResponse {
-        response: Some(CommonResponse {
-            body_mutation: Some(BodyMutation {
-                mutation: Some(Mutation::StreamedResponse(streamed)),
-            }),
-            ..CommonResponse::default()
-        }),
-    }
+    let mut streamed = StreamedBodyResponse::default();
+    streamed.body = body.body;
+    streamed.end_of_stream = body.end_of_stream;
+
+    let mut answer = BodyResponse::default();
+    let common = answer.response.get_or_insert_default();
+    common.body_mutation.get_or_insert_default().mutation =
+        Some(Mutation::StreamedResponse(streamed));
+    answer
 }

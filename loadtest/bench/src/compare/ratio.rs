@@ -96,7 +96,7 @@ fn log_margin(ratios: &[f64], mean: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::RatioVerdict::{Better, Same, Unclear, Worse};
     use super::*;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use simulator::engine::{self as sim, EngineConfig};
 

@@ -16,7 +16,7 @@ use prost::Message as _;
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use simulator::engine::{CacheEvent, ChainedBlockHash, StoredBlockRun};
 use tokio::task::JoinSet;
 

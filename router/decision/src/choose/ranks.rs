@@ -14,7 +14,7 @@ use common_engine::RankHeaderApiGroup;
 use router_cost::{Candidate, Load, Policy};
 use router_monitor::{Engine, EngineMetricsSample};
 use router_openai::ApiPath;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::memory::Placement;
@@ -72,7 +72,7 @@ pub(super) fn targets<'a>(
     engine: &'a Arc<Engine>,
     holdings: &Holdings,
     route: RankHeaderApiGroup,
-) -> SmallVec<[EngineOrRank<'a>; 1]> {
+) -> SmallVec<EngineOrRank<'a>, 1> {
     let sample = engine.load();
     let sample = sample.as_deref();
     let target = |rank, load: Option<Load>| EngineOrRank {
@@ -81,7 +81,7 @@ pub(super) fn targets<'a>(
         ignores_rank: false,
         load: load.zip(sample.map(|sample| sample.sampled_at)),
     };
-    let whole = || smallvec![target(None, sample.map(|sample| sample.load))];
+    let whole = || SmallVec::from([target(None, sample.map(|sample| sample.load))]);
 
     let ranks = loads_by_rank(engine, sample, holdings);
     let [(lowest, _), _, ..] = ranks[..] else {
@@ -108,7 +108,7 @@ fn loads_by_rank(
     engine: &Engine,
     sample: Option<&EngineMetricsSample>,
     holdings: &Holdings,
-) -> SmallVec<[(u32, Option<Load>); 8]> {
+) -> SmallVec<(u32, Option<Load>), 8> {
     if let Some(sample) = sample
         && !sample.ranks.is_empty()
     {

@@ -104,7 +104,7 @@ pub(super) struct EligibleRoleGroup {
     hash: OnceLock<EnginesHash>,
     pub(super) demand: Mutex<Option<Box<DemandSnapshot>>>,
     /// Positions in `engines`. Each is listed with its port and without.
-    by_address: OnceLock<HashMap<SubsetEntry, SmallVec<[u32; 2]>>>,
+    by_address: OnceLock<HashMap<SubsetEntry, SmallVec<u32, 2>>>,
     by_weights: OnceLock<HashMap<Arc<WeightsRevision>, Vec<EngineId>>>,
     /// When a draw last found every engine saturated.
     saturated_at: Mutex<Option<Instant>>,
@@ -257,8 +257,8 @@ impl EligibleRoleGroup {
         by_weights
     }
 
-    fn index_by_address(&self) -> HashMap<SubsetEntry, SmallVec<[u32; 2]>> {
-        let mut by_address = HashMap::<_, SmallVec<_>>::new();
+    fn index_by_address(&self) -> HashMap<SubsetEntry, SmallVec<u32, 2>> {
+        let mut by_address = HashMap::<_, SmallVec<_, _>>::new();
         for (position, engine) in (0..).zip(&self.engines) {
             for address in SubsetEntry::covering(engine.id.address) {
                 by_address.entry(address).or_default().push(position);
@@ -301,11 +301,10 @@ struct EligibleSetKey {
 
 impl EligibleSets {
     pub(super) fn new(monitor: Arc<Engines>) -> Self {
-        let entries = CACHED_ENGINES_MAX as usize / COMPARED_WHOLE_MAX;
         let cache = SetCache {
             generation: 0,
-            by_requirements: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCountWeighter),
-            by_content: Cache::with_weighter(entries, CACHED_ENGINES_MAX, EngineCountWeighter),
+            by_requirements: Cache::with_weighter(CACHED_ENGINES_MAX, EngineCountWeighter),
+            by_content: Cache::with_weighter(CACHED_ENGINES_MAX, EngineCountWeighter),
         };
 
         Self {

@@ -19,7 +19,7 @@ impl OlderScorerFallback {
     pub(super) fn need_all_engines(&self) -> bool {
         let count_down = |left: u32| left.checked_sub(1);
         self.whole_queries_left
-            .fetch_update(Relaxed, Relaxed, count_down)
+            .try_update(Relaxed, Relaxed, count_down)
             .is_ok()
     }
 

@@ -13,7 +13,7 @@ use crate::memory::Placement;
 pub(crate) struct Holdings {
     scores: Vec<v1::EndpointScore>,
     /// Indexes in `scores`, one for each rank.
-    by_address: HashMap<SubsetEntry, SmallVec<[usize; 2]>>,
+    by_address: HashMap<SubsetEntry, SmallVec<usize, 2>>,
     /// The prompt's keys, one list for each block size and profile.
     keys: Vec<v1::RouteKeys>,
     /// Empty where all engines make the same tokens of the prompt.
@@ -25,7 +25,7 @@ pub(crate) struct Holdings {
 impl Holdings {
     /// Ignores scores whose endpoint is not an IP address: requests cannot be routed to a name.
     pub(super) fn new(scores: Vec<v1::EndpointScore>, keys: Vec<v1::RouteKeys>) -> Self {
-        let mut by_address = HashMap::<_, SmallVec<_>>::with_capacity(scores.len());
+        let mut by_address = HashMap::<_, SmallVec<_, _>>::with_capacity(scores.len());
         for (index, score) in scores.iter().enumerate() {
             if let Some(address) = SubsetEntry::parse(&score.address) {
                 by_address.entry(address).or_default().push(index);
@@ -133,8 +133,8 @@ impl Holdings {
     }
 
     /// The data-parallel ranks that the index knows of an engine, in order.
-    pub(crate) fn ranks(&self, engine: EngineId) -> SmallVec<[u32; 8]> {
-        let mut ranks: SmallVec<_> = self.scores(engine).map(|score| score.rank).collect();
+    pub(crate) fn ranks(&self, engine: EngineId) -> SmallVec<u32, 8> {
+        let mut ranks: SmallVec<_, _> = self.scores(engine).map(|score| score.rank).collect();
         ranks.sort_unstable();
         ranks.dedup();
         ranks

@@ -9,7 +9,7 @@ use std::time::Duration;
 use common_server::backoff::Backoff;
 use futures::FutureExt;
 use proto_api::{Failure, FailureKind, v1};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 
 use super::api::{ScorerApi, ScorerRequest};

@@ -281,14 +281,11 @@ mod tests {
     }
 
     fn body_message(bytes: usize) -> Vec<u8> {
-        let body = HttpBody {
-            body: vec![b'x'; bytes],
-            ..HttpBody::default()
-        };
-        let message = ProcessingRequest {
-            request: Some(Request::RequestBody(body)),
-            ..ProcessingRequest::default()
-        };
+        let mut body = HttpBody::default();
+        body.body = vec![b'x'; bytes];
+        let mut message = ProcessingRequest::default();
+        message.request = Some(Request::RequestBody(body));
+
         let encoded = message.encode_to_vec();
         framed(encoded.len(), &encoded)
     }

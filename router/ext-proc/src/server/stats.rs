@@ -9,7 +9,7 @@ use router_openai::RefusedKind;
 /// Adds `more` unless the sum would exceed `limit`.
 pub(super) fn add_within(gauge: &Gauge, more: u64, limit: u64) -> bool {
     let grown = |now: u64| now.checked_add(more).filter(|grown| *grown <= limit);
-    gauge.inner().fetch_update(Relaxed, Relaxed, grown).is_ok()
+    gauge.inner().try_update(Relaxed, Relaxed, grown).is_ok()
 }
 
 /// Late and panicked decisions are among the refused too, and streams over the limit are not.

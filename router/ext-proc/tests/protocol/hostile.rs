@@ -1,8 +1,7 @@
 //! Gateways and clients that do what they should not.
 
-use envoy_types::pb::envoy::config::core::v3::{HeaderMap, HeaderValue};
+use envoy_types::pb::envoy::service::ext_proc::v3::ProcessingRequest;
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_request::Request;
-use envoy_types::pb::envoy::service::ext_proc::v3::{HttpHeaders, ProcessingRequest};
 use router_ext_proc::Settings;
 use tonic::Code;
 
@@ -27,10 +26,8 @@ async fn failure(picker: &Picker, messages: Vec<ProcessingRequest>) -> tonic::St
 #[tokio::test]
 async fn a_wrong_body_mode_is_failed_precondition_and_names_the_fix() {
     let picker = Picker::start().await;
-    let head = ProcessingRequest {
-        protocol_config: Some(protocol(2, 4)),
-        ..request_headers(&[], false)
-    };
+    let mut head = request_headers(&[], false);
+    head.protocol_config = Some(protocol(2, 4));
 
     let status = failure(&picker, vec![head]).await;
 
@@ -46,10 +43,8 @@ async fn a_wrong_body_mode_is_failed_precondition_and_names_the_fix() {
 async fn missing_protocol_config_is_accepted() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
-    let head = ProcessingRequest {
-        protocol_config: None,
-        ..request_headers(&[], true)
-    };
+    let mut head = request_headers(&[], true);
+    head.protocol_config = None;
     call.send(head).await;
     assert_eq!(destination(&call.answer().await), FIRST);
 }
@@ -100,29 +95,17 @@ async fn a_body_in_thousands_of_tiny_parts_comes_back_whole() {
 #[tokio::test]
 async fn headers_that_are_long_or_not_text_are_no_reason_to_fail() {
     let picker = Picker::start().await;
-    let header = |key: &str, raw_value: Vec<u8>| HeaderValue {
-        key: key.to_owned(),
-        raw_value,
-        ..HeaderValue::default()
-    };
-    let headers = vec![
-        header("x-request-id", vec![0xff, 0xfe]),
-        header(":path", vec![0xc3, 0x28]),
-        header("content-length", b"99999999999999999999999".to_vec()),
-        header("x-huge", vec![b'x'; 512 << 10]),
-        header("", Vec::new()),
+    let headers = [
+        ("x-request-id", vec![0xff, 0xfe]),
+        (":path", vec![0xc3, 0x28]),
+        ("content-length", b"99999999999999999999999".to_vec()),
+        ("x-huge", vec![b'x'; 512 << 10]),
+        ("", Vec::new()),
     ];
 
     let mut call = picker.call().await;
-    call.send(ProcessingRequest {
-        request: Some(Request::RequestHeaders(HttpHeaders {
-            headers: Some(HeaderMap { headers }),
-            end_of_stream: true,
-            ..HttpHeaders::default()
-        })),
-        ..ProcessingRequest::default()
-    })
-    .await;
+    call.send(message(Request::RequestHeaders(head(&headers, true))))
+        .await;
 
     assert_eq!(destination(&call.answer().await), FIRST);
     let asked = picker.call_log.asked.lock().unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use envoy_types::pb::envoy::config::core::v3::{HeaderMap, HeaderValue, Metadata};
+use envoy_types::pb::envoy::config::core::v3::{HeaderValue, Metadata};
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_request::Request;
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_response::Response;
 use envoy_types::pb::envoy::service::ext_proc::v3::{
@@ -15,26 +15,24 @@ use envoy_types::pb::google::protobuf::{ListValue, Struct, Value};
 
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 
-fn message(request: Request) -> ProcessingRequest {
-    ProcessingRequest {
-        request: Some(request),
-        ..ProcessingRequest::default()
-    }
+pub(crate) fn message(request: Request) -> ProcessingRequest {
+    let mut message = ProcessingRequest::default();
+    message.request = Some(request);
+    message
 }
 
-fn head(pairs: &[(&str, &str)], end_of_stream: bool) -> HttpHeaders {
-    let headers = pairs.iter().map(|(key, value)| HeaderValue {
-        key: (*key).to_owned(),
-        raw_value: value.as_bytes().to_vec(),
-        ..HeaderValue::default()
+pub(crate) fn head<V: AsRef<[u8]>>(pairs: &[(&str, V)], end_of_stream: bool) -> HttpHeaders {
+    let headers = pairs.iter().map(|(key, value)| {
+        let mut header = HeaderValue::default();
+        header.key = (*key).to_owned();
+        header.raw_value = value.as_ref().to_vec();
+        header
     });
-    HttpHeaders {
-        headers: Some(HeaderMap {
-            headers: headers.collect(),
-        }),
-        end_of_stream,
-        ..HttpHeaders::default()
-    }
+
+    let mut head = HttpHeaders::default();
+    head.headers.get_or_insert_default().headers = headers.collect();
+    head.end_of_stream = end_of_stream;
+    head
 }
 
 pub(crate) fn request_headers(pairs: &[(&str, &str)], end_of_stream: bool) -> ProcessingRequest {
@@ -49,26 +47,23 @@ pub(crate) fn request_headers(pairs: &[(&str, &str)], end_of_stream: bool) -> Pr
 
 /// With nothing but these.
 pub(crate) fn bare_headers(pairs: &[(&str, &str)], end_of_stream: bool) -> ProcessingRequest {
-    ProcessingRequest {
-        protocol_config: Some(protocol(4, 4)),
-        ..message(Request::RequestHeaders(head(pairs, end_of_stream)))
-    }
+    let mut message = message(Request::RequestHeaders(head(pairs, end_of_stream)));
+    message.protocol_config = Some(protocol(4, 4));
+    message
 }
 
 pub(crate) fn protocol(request_body_mode: i32, response_body_mode: i32) -> ProtocolConfiguration {
-    ProtocolConfiguration {
-        request_body_mode,
-        response_body_mode,
-        ..ProtocolConfiguration::default()
-    }
+    let mut protocol = ProtocolConfiguration::default();
+    protocol.request_body_mode = request_body_mode;
+    protocol.response_body_mode = response_body_mode;
+    protocol
 }
 
 fn chunk(bytes: &[u8], end_of_stream: bool) -> HttpBody {
-    HttpBody {
-        body: bytes.to_vec(),
-        end_of_stream,
-        ..HttpBody::default()
-    }
+    let mut chunk = HttpBody::default();
+    chunk.body = bytes.to_vec();
+    chunk.end_of_stream = end_of_stream;
+    chunk
 }
 
 pub(crate) fn request_body(bytes: &[u8], end_of_stream: bool) -> ProcessingRequest {
@@ -99,51 +94,47 @@ pub(crate) fn response_trailers() -> ProcessingRequest {
     message(Request::ResponseTrailers(HttpTrailers::default()))
 }
 
+pub(crate) fn value(kind: Kind) -> Value {
+    let mut value = Value::default();
+    value.kind = Some(kind);
+    value
+}
+
 pub(crate) fn text(text: &str) -> Value {
-    Value {
-        kind: Some(Kind::StringValue(text.to_owned())),
-    }
+    value(Kind::StringValue(text.to_owned()))
 }
 
 pub(crate) fn list(texts: &[&str]) -> Value {
-    Value {
-        kind: Some(Kind::ListValue(ListValue {
-            values: texts.iter().map(|one| text(one)).collect(),
-        })),
-    }
+    let mut list = ListValue::default();
+    list.values = texts.iter().map(|one| text(one)).collect();
+    value(Kind::ListValue(list))
 }
 
 fn fields(key: &str, value: Value) -> Struct {
-    Struct {
-        fields: HashMap::from([(key.to_owned(), value)]),
-    }
+    let mut fields = Struct::default();
+    fields.fields.insert(key.to_owned(), value);
+    fields
 }
 
 pub(crate) fn with_metadata(
-    message: ProcessingRequest,
+    mut message: ProcessingRequest,
     namespace: &str,
     key: &str,
     value: Value,
 ) -> ProcessingRequest {
-    ProcessingRequest {
-        metadata_context: Some(Metadata {
-            filter_metadata: HashMap::from([(namespace.to_owned(), fields(key, value))]),
-            ..Metadata::default()
-        }),
-        ..message
-    }
+    let metadata = message.metadata_context.insert(Metadata::default());
+    metadata.filter_metadata = HashMap::from([(namespace.to_owned(), fields(key, value))]);
+    message
 }
 
 pub(crate) fn with_attribute(
-    message: ProcessingRequest,
+    mut message: ProcessingRequest,
     key: &str,
     value: &str,
 ) -> ProcessingRequest {
     let attributes = fields(key, text(value));
-    ProcessingRequest {
-        attributes: HashMap::from([("envoy.filters.http.ext_proc".to_owned(), attributes)]),
-        ..message
-    }
+    message.attributes = HashMap::from([("envoy.filters.http.ext_proc".to_owned(), attributes)]);
+    message
 }
 
 /// The answer to a request's headers.

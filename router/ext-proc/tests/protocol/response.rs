@@ -208,10 +208,8 @@ async fn a_reset_after_the_last_message_is_complete_and_before_it_cancelled() {
 async fn stream_end_counts_as_complete_if_envoy_sends_no_response_bodies() {
     let picker = Picker::start().await;
     let mut call = picker.call().await;
-    let head = ProcessingRequest {
-        protocol_config: Some(protocol(4, 0)),
-        ..request_headers(&[], true)
-    };
+    let mut head = request_headers(&[], true);
+    head.protocol_config = Some(protocol(4, 0));
 
     call.send(head).await;
     call.answer().await;

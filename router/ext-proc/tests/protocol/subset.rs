@@ -70,9 +70,7 @@ async fn subset_compares_ports() {
 #[tokio::test]
 async fn subset_present_and_empty_is_503() {
     let picker = Picker::start().await;
-    let null = Value {
-        kind: Some(Kind::NullValue(0)),
-    };
+    let null = value(Kind::NullValue(0));
 
     for value in [list(&[]), text(""), null, Value::default()] {
         let mut call = picker.call().await;
@@ -85,9 +83,7 @@ async fn subset_present_and_empty_is_503() {
 #[tokio::test]
 async fn invalid_subset_is_503_and_counted() {
     let picker = Picker::start().await;
-    let number = Value {
-        kind: Some(Kind::NumberValue(10.1)),
-    };
+    let number = value(Kind::NumberValue(10.1));
 
     for value in [list(&["pod-a", "pod-b"]), number] {
         let mut call = picker.call().await;

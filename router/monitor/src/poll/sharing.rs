@@ -109,7 +109,9 @@ impl SampleExchange {
                 checked: sharing.checked,
                 sample: Arc::unwrap_or_clone(sample),
             };
-            batch = postcard::to_extend(&shared, batch).unwrap_or_default();
+            if postcard::to_extend(&shared, &mut batch).is_err() {
+                batch.clear();
+            }
         }
         batch
     }

@@ -52,7 +52,7 @@ fn a_vllm_that_only_offloads_has_an_unknown_connector() {
 fn nixl_shows_before_its_first_transfer_and_in_a_shared_sample() {
     let sample = read(&recorded("vllm/metrics/v0.32.0-nixl-unused.txt"));
     let shared: EngineMetricsSample =
-        postcard::from_bytes(&postcard::to_stdvec(&sample).unwrap()).unwrap();
+        postcard::from_bytes(&postcard::to_vec(&sample).unwrap()).unwrap();
     assert_eq!(shared.connector, KvConnector::Nixl);
 }
 
@@ -91,7 +91,7 @@ fn a_picker_that_joins_learns_the_batch_limit_from_a_shared_sample() {
     }
 
     let shared: EngineMetricsSample =
-        postcard::from_bytes(&postcard::to_stdvec(&of_reader).unwrap()).unwrap();
+        postcard::from_bytes(&postcard::to_vec(&of_reader).unwrap()).unwrap();
     let taken = shared.after(Some(&after_seconds(0, 0)));
     assert_eq!(taken.load.capacity.batch_limit(), Some(4));
 }

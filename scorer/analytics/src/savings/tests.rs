@@ -10,7 +10,7 @@ use proto_model::{
     SpaceAnnounced, Timestamp, Trust,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use scorer_index::PrefixIndex;
 
 use super::evicted::EvictedBlockSample;

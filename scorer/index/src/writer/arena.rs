@@ -391,9 +391,9 @@ impl Arena {
             .get(page)
             .filter(|meta| meta.state == PageState::Open)?;
 
-        for word in first_word..WORDS {
+        for (word, free) in meta.free.iter().enumerate().skip(first_word) {
             let in_range = if word == first_word { !(bit - 1) } else { !0 };
-            let found = wanted(meta.free[word] & in_range);
+            let found = wanted(free & in_range);
             if found != 0 {
                 return Some((page * PAGE + word * 64) as u32 + found.trailing_zeros());
             }

@@ -47,7 +47,7 @@ pub(super) fn new(limits: RenderLimits, clock: Clock) -> Environment<'static> {
 /// Python's `strftime` of a local time, which has no zone: `%Z` and `%z` print nothing.
 fn strftime(format: &str, seconds: i64) -> Result<String, Error> {
     let format = format.replace("%Z", "").replace("%z", "");
-    let time = Timestamp::from_second(seconds).map(|now| now.to_zoned(TimeZone::UTC).datetime());
+    let time = Timestamp::from_second(seconds).map(|now| TimeZone::UTC.to_datetime(now));
     time.and_then(|time| strtime::format(format, time))
         .map_err(|error| {
             let reason = format!("strftime_now: {error}");

@@ -352,7 +352,7 @@ impl PublishedSampleKeys {
 mod tests {
     use proto_model::{Publisher, Rank};
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use proto_api::v1::{EndpointScore, ScoreResponse, Trust, TrustReason};
 use proto_api::{Input, ScoreQuery};
 use proto_model::{ATTENTION_ONLY_WEIGHT, GroupNeeds, KeySpace, Medium};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings, SharedTierSettings};
 use serde_json::json;
 

@@ -26,7 +26,9 @@ async fn token_ids_and_all_key_forms_score_the_same() {
         .await;
 
     let local: Vec<u64> = prompt
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .map(|c| LocalHash::of(c, &[]).0)
         .collect();
     let mut chain = ContentChainHasher::root();

@@ -306,7 +306,9 @@ async fn linking_ignores_keys_chained_by_the_caller() {
     let prompt = chat(3);
     let values = Vec::from_iter(
         prompt
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(|block| chain.push(LocalHash::of(block, &[]))),
     );
     let keys = values
@@ -331,7 +333,9 @@ async fn linking_ignores_keys_chained_by_the_caller() {
 fn as_keys(tokens: &[u32]) -> Input {
     Input::Keys(KeyList {
         values: tokens
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(|block| LocalHash::of(block, &[]).0)
             .collect(),
         form: KeyForm::Local,

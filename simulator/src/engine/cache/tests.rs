@@ -270,7 +270,7 @@ fn sequence(prompt: Vec<u32>) -> Sequence {
 
 fn links(hasher: &Hasher, prefix: &[u32]) -> Vec<ChainedBlockHash> {
     let mut links: Vec<ChainedBlockHash> = Vec::new();
-    for block in prefix.chunks_exact(BLOCK) {
+    for block in prefix.as_chunks::<BLOCK>().0 {
         links.push(hasher.link(links.last(), block, &Extras::default()));
     }
     links

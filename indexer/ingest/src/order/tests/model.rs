@@ -151,7 +151,7 @@ impl World {
                 stream: None,
                 changes: vec![change],
             },
-            spaces: smallvec::smallvec![Arc::clone(&self.space)],
+            spaces: [Arc::clone(&self.space)].into(),
             model: "m".into(),
             replayed: false,
             unverified: false,

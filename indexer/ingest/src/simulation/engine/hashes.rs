@@ -44,7 +44,7 @@ impl BlockHasher {
 
         let mut chain = hasher.root();
         let mut hashes = Vec::new();
-        for block in request.tokens.chunks_exact(BLOCK_TOKENS) {
+        for block in request.tokens.as_chunks::<BLOCK_TOKENS>().0 {
             hashes.push(chain.push(block, &extras));
             extras.keys = &[];
         }

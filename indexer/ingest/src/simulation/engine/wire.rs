@@ -76,7 +76,7 @@ pub(super) fn translated(sequence: usize, step: &Step) -> PendingMessage {
     for event in &step.events {
         pending.message.changes.push(match event {
             Event::Stored(run) => {
-                pending.spaces = smallvec::smallvec![Arc::new(run.request.space.clone())];
+                pending.spaces = [Arc::new(run.request.space.clone())].into();
                 translated_run(run)
             }
             Event::Removed {

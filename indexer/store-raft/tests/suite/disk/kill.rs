@@ -34,7 +34,7 @@ async fn killed_process() {
     let disk = open(Path::new("store"));
     let mut log_status = log_status(&disk).await;
 
-    for step in 0_u64.. {
+    for step in 0..u64::MAX {
         match step % 10 {
             3 => {
                 log_status.term += 1;

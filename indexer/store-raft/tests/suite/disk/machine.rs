@@ -35,6 +35,7 @@ impl CountingMachine {
         })
     }
 
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn save(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
         let signature = snapshot.meta.signature();
         let saved = self.disk.save_snapshot(snapshot).await;

@@ -40,7 +40,7 @@ fn call(cluster: Option<u64>, directory: u64, payload: Vec<u8>) -> Request<RaftC
 
 fn vote(term: u64, node: u64) -> Vec<u8> {
     let last: Option<LogId<u64>> = None;
-    postcard::to_allocvec(&VoteRequest::new(Vote::new(term, node), last)).expect("encoded")
+    postcard::to_vec(&VoteRequest::new(Vote::new(term, node), last)).expect("encoded")
 }
 
 fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {

@@ -7,7 +7,7 @@ use proto_model::{
     PublisherStatus, Rank, Source, SpaceAnnounced, Timestamp, Trust,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::publishers::{MODEL, now_micros};
 

@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use common_live::{LiveViewHub, ScorerStream};
 use proto_api::v1;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::StreamExt as _;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use router_cost::Load;
 use simulator::engine::StepCostModel;
 

@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rayon::prelude::*;
 
 use crate::Report;

@@ -144,7 +144,7 @@ fn long_text_is_tokenized_only_as_far_as_requested() {
         .flat_map(|model| texts.map(|text| (model, text)))
     {
         let text = text.repeat(4000);
-        let mut prompt = model.begin(text.clone(), OPTIONS, None).unwrap();
+        let mut prompt = model.begin(text, OPTIONS, None).unwrap();
 
         model.read(&mut prompt, 1000).unwrap();
         let (read, guess) = (prompt.ids().len(), prompt.tokens());

@@ -13,7 +13,7 @@ use hashbrown::HashSet;
 use proto_api::{Candidate, ScoreQuery};
 use proto_model::{ATTENTION_ONLY_WEIGHT, BlockKey, Endpoint, Medium};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use scorer_index::{Match, Scratch, TiedHolders};
 
 use super::index_query::IndexQuery;

@@ -67,7 +67,9 @@ pub(crate) async fn two_instances() -> (World, Router) {
 }
 pub(crate) fn local_hashes(tokens: &[u32]) -> Vec<u64> {
     tokens
-        .chunks_exact(16)
+        .as_chunks::<16>()
+        .0
+        .iter()
         .map(|block| LocalHash::of(block, &[]).0)
         .collect()
 }

@@ -10,7 +10,7 @@ use proto_api::{FailureKind, Input, ScoreQuery};
 use proto_model::{Command, Lease, Lora, Medium};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use scorer_server::{
     EngineSettings, InstanceNames, ModelSettings, PoolMembership, http_routes, index_listing,
 };

@@ -7,7 +7,7 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use services_commands::{AuthorizedChannel, ConnectionArgs, scorer_client, status_error};
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::{join_all, try_join_all};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use services_overview::{PerRouter, RoundRobinComparison};
 use simulator::EngineSim;
 use tokio::time::sleep;

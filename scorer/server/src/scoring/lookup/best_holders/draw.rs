@@ -4,7 +4,7 @@
 use hashbrown::HashSet;
 use proto_api::ScoreQuery;
 use proto_model::{Endpoint, Holder};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use scorer_index::{PrefixIndex, TiedHolders};
 use scorer_replica::PublisherDirectory;
