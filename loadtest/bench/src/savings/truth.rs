@@ -64,7 +64,7 @@ impl GroundTruth {
             salt: salt.map(str::to_owned),
         };
         let mut links = Vec::new();
-        for block in tokens[..prompt - 1].chunks_exact(BLOCK_TOKENS) {
+        for block in tokens[..prompt - 1].as_chunks::<BLOCK_TOKENS>().0 {
             links.push(hasher.link(links.last(), block, &extras));
         }
         let (mut held, mut had) = (cached, cached);

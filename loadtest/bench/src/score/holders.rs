@@ -176,7 +176,9 @@ impl<'a> Holders<'a> {
 /// In whole blocks.
 fn shared_tokens(one: &[u32], other: &[u32]) -> usize {
     let blocks = one
-        .chunks_exact(BLOCK_SIZE)
-        .zip(other.chunks_exact(BLOCK_SIZE));
+        .as_chunks::<BLOCK_SIZE>()
+        .0
+        .iter()
+        .zip(other.as_chunks::<BLOCK_SIZE>().0);
     blocks.take_while(|(a, b)| a == b).count() * BLOCK_SIZE
 }

@@ -86,7 +86,7 @@ impl ContextPlacement {
         let mut messages = Vec::new();
         let mut time = 0.0;
         for (customer, prompts) in self.customers.iter().enumerate() {
-            for (replica, tails) in prompts.chunks_exact(TAILS).enumerate() {
+            for (replica, tails) in prompts.as_chunks::<TAILS>().0.iter().enumerate() {
                 for (index, prompt) in tails.iter().enumerate() {
                     let first = if index == 0 { 0 } else { self.context_blocks };
                     let stored = prompt.stored(&prompt.hashes(), first..prompt.blocks());

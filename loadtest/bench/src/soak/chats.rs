@@ -360,7 +360,7 @@ impl ChatEngine {
 
 fn block_hashes(tokens: &[u32]) -> Vec<u64> {
     let mut hasher = DefaultHasher::new();
-    let chained = tokens.chunks_exact(BLOCK_SIZE).map(|block| {
+    let chained = tokens.as_chunks::<BLOCK_SIZE>().0.iter().map(|block| {
         block.hash(&mut hasher);
         hasher.finish()
     });

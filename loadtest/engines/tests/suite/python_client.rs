@@ -65,7 +65,7 @@ fn passes(tests: &str) {
         .env("KVATLAS_BINARY", kvatlas_for_tests(ENGINE_SIM))
         .env("ENGINE_SIM", ENGINE_SIM)
         .output()
-        .expect("Python runs; ./test.sh installs it");
+        .expect("Python runs; ./test.sh installs its packages");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
 }

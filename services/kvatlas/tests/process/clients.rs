@@ -43,7 +43,7 @@ fn reusable(last: &Value) -> u64 {
 
 fn succeeds(command: &mut Command) {
     let output = command.output();
-    let output = output.expect("Python runs; ./test.sh installs it");
+    let output = output.expect("Python runs; ./test.sh installs its packages");
     assert!(
         output.status.success(),
         "{}{}",

@@ -106,7 +106,7 @@ fn gateway(engine: &str, more: &[&str]) -> RunningKvatlas {
 fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
     let mut server = python("tests/peers/fastapi_engine.py", &ADMINISTRATION);
     let server = server.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut server = server.expect("Python runs; ./test.sh installs it");
+    let mut server = server.expect("Python runs; ./test.sh installs its packages");
     let mut port = String::new();
     let mut printed = BufReader::new(server.stdout.take().expect("piped"));
     printed.read_line(&mut port).expect("a port");

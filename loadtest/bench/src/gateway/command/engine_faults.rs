@@ -316,7 +316,7 @@ impl BackgroundClients {
 async fn keep_asking(address: SocketAddr, connection: u64, counts: Arc<[AtomicU64; 3]>) {
     let [answered, failed, given_up] = &*counts;
     let mut kept = None;
-    for number in 0.. {
+    for number in 0..u32::MAX {
         let context = match number % 2 {
             0 => text(500, connection + 1),
             _ => text(100, rand::random()),
