@@ -32,16 +32,16 @@ impl Default for RequestLimits {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RenderLimits {
-    /// Template instructions that may run; a common template needs about 50 a
-    /// message.
+    /// The work that a template may do. An instruction costs one unit, and so do 64 bytes that it
+    /// copies. A common template runs about 50 instructions for each message.
     pub fuel: u64,
     pub output_bytes: usize,
 }
 
 impl RenderLimits {
-    /// The most instructions for a template that came in a request, whatever
-    /// `fuel` says.
-    pub const REQUEST_FUEL: u64 = 100_000;
+    /// The most fuel for a template that came in a request, whatever `fuel` says. It pays for
+    /// 100,000 instructions, and for copying a chat of some megabytes a few times.
+    pub const REQUEST_FUEL: u64 = 300_000;
     /// The longest template in bytes that may come in a request, whatever
     /// [`RequestLimits::template_bytes`] says.
     pub const REQUEST_TEMPLATE_BYTES: usize = 64 << 10;

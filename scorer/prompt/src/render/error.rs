@@ -29,7 +29,7 @@ pub enum RenderError {
     #[error("the chat template rejects the conversation: {message}")]
     Refused { message: String },
     #[error(
-        "the chat template used up its {limit} instructions; shorten the conversation or raise the fuel limit"
+        "the chat template used up its {limit} units of fuel; shorten the conversation or raise the fuel limit"
     )]
     OutOfFuel { limit: u64 },
     #[error(

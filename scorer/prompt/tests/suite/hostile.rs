@@ -113,6 +113,13 @@ fn template_refuses_to_print_deeply_nested_values() {
     }
 }
 
+#[test]
+fn request_template_has_fuel_to_copy_a_long_chat_several_times() {
+    let template = "{% set chat = 'a' * 1000000 %}\
+        {% for _ in range(8) %}{% set copy = chat ~ '.' %}{% endfor %}done";
+    assert_eq!(render(&model(None), Some(template)), Ok("done".to_owned()));
+}
+
 /// A request's template has no fuel for values that overflow its stack when
 /// they are compared and freed.
 #[test]
@@ -126,11 +133,11 @@ fn request_template_survives_deep_values_and_obeys_fuel_and_size_limits() {
         )
     };
 
-    let compared = format!("{}{{{{ ns.l == ns.m }}}}", build(750));
+    let compared = format!("{}{{{{ ns.l == ns.m }}}}", build(1_500));
     assert_eq!(render(&model, Some(&compared)), Ok("True".to_owned()));
 
     let error = render(&model, Some(&build(99_999))).unwrap_err();
-    let expected = "Render(OutOfFuel { limit: 100000 })";
+    let expected = "Render(OutOfFuel { limit: 300000 })";
     assert_eq!(format!("{error:?}"), expected);
 
     let long = "a".repeat(RenderLimits::REQUEST_TEMPLATE_BYTES + 1);

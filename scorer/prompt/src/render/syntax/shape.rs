@@ -98,8 +98,8 @@ impl ExpressionDepth {
 /// Stack bytes for compiling any template that passes [`check`].
 pub(in crate::render) const COMPILE: usize = 64 << 20;
 /// Stack bytes for comparing and dropping the deepest value that a request's template can build,
-/// one level per unit of fuel. No stack is enough to compare a namespace that contains itself.
-pub(in crate::render) const RENDER: usize = 512 << 20;
+/// two levels per three units of fuel. No stack is enough to compare a namespace that contains itself.
+pub(in crate::render) const RENDER: usize = 1 << 30;
 
 /// Runs `work` with a stack of that many bytes; only those in use take memory.
 pub(in crate::render) fn with_stack<T: Send>(
