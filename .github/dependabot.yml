@@ -18,9 +18,6 @@ updates:
       - dependency-name: prost-types
       - dependency-name: sled
       - dependency-name: tokenizers
-      # Its next version changes the messages between nodes.
-      - dependency-name: openraft
-        versions: [">=0.10"]
       # The benchmarks name the versions of these peers.
       - dependency-name: dynamo-kv-router
       - dependency-name: kv-index

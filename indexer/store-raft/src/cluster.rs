@@ -4,23 +4,30 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use indexer_store::fsync::FsyncTimes;
-use openraft::{LogId, Raft, ServerState, StoredMembership};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
+use openraft::raft::ClientWriteResponse;
+use openraft::rt::WatchReceiver;
+use openraft::{LinearizerOption, Raft, ServerState};
 use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
 
 use crate::health::NodeHealth;
 use crate::rpc::client::{Member, MemberClient};
 use crate::settings::RaftSettings;
-use crate::types::{NodeId, RaftNode, TypeConfig};
+use crate::state_machine::StateMachine;
+use crate::types::{LogId, NodeId, StoredMembership, TypeConfig};
 
 /// Members, each with its report if it answered.
 pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
+
+pub(crate) type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
+pub(crate) type WriteResult = Result<ClientWriteResponse<TypeConfig>, WriteError>;
 
 /// Clones share one Raft cluster view.
 #[derive(Clone)]
 pub(crate) struct RaftCluster {
     pub(crate) settings: Arc<RaftSettings>,
-    pub(crate) raft: Raft<TypeConfig>,
+    pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) client: Arc<MemberClient>,
     pub(crate) health: Arc<NodeHealth>,
     /// The current value of the setting `peers`.
@@ -42,17 +49,54 @@ impl RaftCluster {
     }
 
     pub(crate) fn leads(&self) -> bool {
-        self.raft.server_metrics().borrow().state == ServerState::Leader
+        self.raft.server_metrics().borrow_watched().state == ServerState::Leader
+    }
+
+    /// Repeats a write for as long as openraft refuses it only for the moment, and has not appended
+    /// it. The caller must limit the time.
+    ///
+    /// A leader needs a lease: a majority's answers to messages that it sent within an election
+    /// timeout. A new leader has none yet, and one slow fsync can outlast it. For a change of the
+    /// members, a leader must also have committed its first entry.
+    pub(crate) async fn write_with_lease<F>(&self, write: impl Fn() -> F) -> WriteResult
+    where
+        F: Future<Output = WriteResult>,
+    {
+        loop {
+            let written = Box::pin(write()).await;
+
+            // Each wait sends heartbeats if the lease has expired. The next write reports any error.
+            let lease = LinearizerOption::new(None, true);
+            match written.as_ref().err().and_then(RaftError::api_error) {
+                Some(ClientWriteError::ForwardToLeader(forward))
+                    if forward.reason == ForwardReason::LeaseExpired =>
+                {
+                    let _ = Box::pin(self.raft.get_read_linearizer(lease)).await;
+                }
+                Some(ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::UncommittedLeaderLog(_),
+                )) => {
+                    let _ = Box::pin(self.raft.ensure_linearizable(lease)).await;
+                }
+                _ => return written,
+            }
+        }
     }
 
     /// The leader; may be this node.
     pub(crate) fn leader(&self) -> Option<Member> {
-        let leader = self.raft.server_metrics().borrow().current_leader?;
+        let leader = self.raft.server_metrics().borrow_watched().current_leader?;
         self.member(leader)
     }
 
-    pub(crate) fn membership(&self) -> Arc<StoredMembership<NodeId, RaftNode>> {
-        Arc::clone(&self.raft.server_metrics().borrow().membership_config)
+    pub(crate) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(
+            &self
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        )
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {
@@ -131,16 +175,16 @@ impl RaftCluster {
             .collect()
     }
 
-    pub(crate) fn last_log(&self) -> Option<LogId<NodeId>> {
-        self.raft.data_metrics().borrow().last_log
+    pub(crate) fn last_log(&self) -> Option<LogId> {
+        self.raft.data_metrics().borrow_watched().last_log
     }
 
     /// At the leader: log entries that each node has not acknowledged; `None` if it has
     /// acknowledged nothing.
     pub(crate) fn replication_lags(&self) -> BTreeMap<NodeId, Option<u64>> {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         let last = metrics.last_log_index.unwrap_or(0);
-        let lag = |matching: Option<LogId<NodeId>>| Some(last.saturating_sub(matching?.index));
+        let lag = |matching: Option<LogId>| Some(last.saturating_sub(matching?.index));
 
         let replication = metrics.replication.unwrap_or_default();
         let lags = replication.into_iter();

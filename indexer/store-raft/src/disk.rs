@@ -38,7 +38,6 @@ use std::time::Duration;
 use indexer_state::StateLimits;
 use indexer_store::LoadProgress;
 use indexer_store::fsync::FsyncTimes;
-use openraft::Vote;
 use parking_lot::Mutex;
 use proto_model::Rules;
 use tokio::sync::{Notify, watch};
@@ -52,7 +51,7 @@ pub use self::head::StoredSnapshot;
 pub use self::marker::FORMAT;
 pub(crate) use self::open::{copy, is_node};
 use self::writer::DiskWriter;
-use crate::types::{ClusterId, DirectoryId, NodeId};
+use crate::types::{ClusterId, DirectoryId, NodeId, Vote};
 
 #[derive(Debug, Clone)]
 pub struct DiskSettings {
@@ -70,8 +69,8 @@ pub struct DiskSettings {
     pub limits: StateLimits,
     /// Counts the bytes read at start-up.
     pub progress: LoadProgress,
-    /// Whether a purge waits for a snapshot that covers it. A node needs this; openraft's suite for
-    /// storages purges without snapshots.
+    /// Whether a purge waits for a snapshot that covers it. openraft's suite for storages purges
+    /// without snapshots.
     pub purge_waits: bool,
 }
 
@@ -114,7 +113,7 @@ struct SharedStorage {
     writer: Mutex<DiskWriter>,
     fsyncs: FsyncTimes,
     /// The vote that is saved, or being saved.
-    latest_vote: Mutex<Option<Vote<NodeId>>>,
+    latest_vote: Mutex<Option<Vote>>,
     /// Set to the reason when the disk has failed.
     failed: watch::Sender<Option<String>>,
     /// Held while a snapshot is written or read.
@@ -206,7 +205,7 @@ impl NodeDisk {
     }
 
     /// openraft's vote, which may not be durable yet. Its metrics stand still while it writes.
-    pub(crate) fn latest_vote(&self) -> Option<Vote<NodeId>> {
+    pub(crate) fn latest_vote(&self) -> Option<Vote> {
         *self.storage.latest_vote.lock()
     }
 

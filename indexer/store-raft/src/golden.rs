@@ -9,12 +9,8 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use indexer_state::{ImagePiece, RunCopiesImage, RunImage};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{
-    CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership, Vote,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
+use openraft::vote::RaftLeaderId;
 use proto_api::v1::RaftHeader;
 use proto_model::{
     Ancestry, BlockKey, CacheGroup, Change, Command, Configuration, DrainChange, DrainId,
@@ -26,23 +22,26 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::leadership::elections::PreVoteAnswer;
-use crate::rpc::wire::{self, SnapshotHead};
-use crate::types::{ClusterId, DirectoryId, NodeId, Proposal, RaftNode, TypeConfig};
+use crate::rpc::wire::{self, AppendEntriesResponse, SnapshotHead, VoteRequest};
+use crate::types::{
+    ClusterId, DirectoryId, Entry, EntryPayload, LeaderId, LogId, Membership, Proposal, RaftNode,
+    SnapshotMeta, StoredMembership, TypeConfig, Vote,
+};
 
 /// Of term 3 and node 2: the bytes are `3, 2, index`.
-pub(crate) fn log_id(index: u64) -> LogId<NodeId> {
-    LogId::new(CommittedLeaderId::new(3, 2), index)
+pub(crate) fn log_id(index: u64) -> LogId {
+    LogId::new(LeaderId::new(3, 2), index)
 }
 
 /// A joint configuration, with node 3 as a learner.
-fn membership() -> Membership<NodeId, RaftNode> {
+fn membership() -> Membership {
     let nodes = [1, 2, 3].map(|id| {
         let addr = format!("n:{id}");
         let directory = DirectoryId(10 + id);
         (id, RaftNode { addr, directory })
     });
     let voters = vec![BTreeSet::from([2]), BTreeSet::from([1, 2])];
-    Membership::new(voters, BTreeMap::from(nodes))
+    Membership::new(voters, BTreeMap::from(nodes)).expect("the voters are nodes")
 }
 
 pub(crate) const MEMBERSHIP: &[u8] = &[
@@ -54,7 +53,7 @@ pub(crate) const MEMBERSHIP: &[u8] = &[
 ];
 
 /// Entries 5 to 8, one of each kind.
-pub(crate) fn entries() -> [Entry<TypeConfig>; 4] {
+pub(crate) fn entries() -> [Entry; 4] {
     let begin = Proposal::Begin {
         cluster: ClusterId(9),
         revision: Revision(1024),
@@ -74,7 +73,7 @@ pub(crate) fn entries() -> [Entry<TypeConfig>; 4] {
 
 /// A snapshot's metadata and its bytes. The id must survive: `recovery` reads the origin of the Raft
 /// cluster from it.
-pub(crate) fn snapshot_meta() -> (SnapshotMeta<NodeId, RaftNode>, Vec<u8>) {
+pub(crate) fn snapshot_meta() -> (SnapshotMeta, Vec<u8>) {
     let id = "recovered-from-00000000000000ab";
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(8)),
@@ -93,7 +92,7 @@ fn assert_bytes<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, 
 
 #[test]
 fn append_request_matches_golden_bytes() {
-    let request = AppendEntriesRequest {
+    let request = AppendEntriesRequest::<TypeConfig> {
         vote: Vote::new_committed(3, 2),
         prev_log_id: Some(log_id(4)),
         leader_commit: Some(log_id(1)),
@@ -123,7 +122,7 @@ fn append_request_matches_golden_bytes() {
 
 #[test]
 fn append_responses_match_golden_bytes() {
-    type Response = AppendEntriesResponse<NodeId>;
+    type Response = AppendEntriesResponse;
     assert_bytes(&Response::Success, &[0]);
     assert_bytes(&Response::PartialSuccess(Some(log_id(8))), &[1, 1, 3, 2, 8]);
     assert_bytes(&Response::Conflict, &[2]);
@@ -135,16 +134,19 @@ fn vote_messages_match_golden_bytes() {
     let vote = Vote::new(4, 2);
     let last = Some(log_id(8));
     assert_bytes(&VoteRequest::new(vote, last), &[4, 2, 0, 1, 3, 2, 8]);
-    let refused = VoteResponse::new(vote, last, false);
+    let refused = VoteResponse::<TypeConfig>::new(vote, last, false);
     assert_bytes(&refused, &[4, 2, 0, 0, 1, 3, 2, 8]);
-    assert_bytes(&VoteResponse::new(vote, None, true), &[4, 2, 0, 1, 0]);
+    assert_bytes(
+        &VoteResponse::<TypeConfig>::new(vote, None, true),
+        &[4, 2, 0, 1, 0],
+    );
 }
 
 /// `Canvass` and `StandForElection` both carry the end of the sender's log.
 #[test]
 fn pre_vote_and_leadership_transfer_match_golden_bytes() {
     assert_bytes(&Some(log_id(300)), &[1, 3, 2, 0xac, 2]);
-    assert_bytes(&None::<LogId<NodeId>>, &[0]);
+    assert_bytes(&None::<LogId>, &[0]);
     assert_bytes(&PreVoteAnswer::Granted, &[0]);
     assert_bytes(&PreVoteAnswer::LeaderHeard, &[1]);
     assert_bytes(&PreVoteAnswer::LogBehind, &[2]);
@@ -163,7 +165,7 @@ fn snapshot_head_and_response_match_golden_bytes() {
 
     let expected = [&[3, 2, 1], &meta_bytes[..], &[1, 9, 0x80, 8]];
     assert_bytes(&head, &expected.concat());
-    assert_bytes(&SnapshotResponse::new(head.vote), &[3, 2, 1]);
+    assert_bytes(&SnapshotResponse::<TypeConfig>::new(head.vote), &[3, 2, 1]);
 }
 
 /// What format 4 adds to entries and snapshots.

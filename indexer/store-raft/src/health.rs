@@ -329,8 +329,9 @@ pub(crate) fn majority_lost(silent: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use crate::types::{LeaderId, LogId, Vote};
     use futures::FutureExt;
-    use openraft::{CommittedLeaderId, LogId, Vote};
+    use openraft::vote::RaftLeaderId;
 
     use super::*;
 
@@ -384,7 +385,7 @@ mod tests {
             vote: Vote::new_committed(3, 1),
             prev_log_id: None,
             entries: Vec::new(),
-            leader_commit: Some(LogId::new(CommittedLeaderId::new(term, 1), 10)),
+            leader_commit: Some(LogId::new(LeaderId::new(term, 1), 10)),
         }
     }
 

@@ -6,7 +6,7 @@
 //! and changes their Raft cluster. Modules, from the lowest layer:
 //!
 //! ```text
-//!  runtime, timeouts, types                    what openraft is instantiated with
+//!  runtime, types                              what openraft is instantiated with
 //!  disk, settings, host                        a node's machine and directory
 //!  health, status, metrics                     what is known of a node
 //!  state_machine, rpc                          what openraft needs besides the disk
@@ -60,7 +60,6 @@ mod state_machine;
 mod status;
 mod store;
 mod tasks;
-mod timeouts;
 pub mod types;
 mod watch;
 

@@ -129,7 +129,7 @@ impl MembershipManager {
 
         self.must_be_caught_up(&change, id).await?;
         change.require_majority(&voters, &format!("with node {id}"))?;
-        self.apply(ChangeMembers::AddVoterIds([id].into())).await
+        self.change_voters(voters).await
     }
 
     /// Removes a node. A leader that is to remove itself transfers its leadership, and redirects

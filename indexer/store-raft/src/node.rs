@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use indexer_store::WITH_TLS;
 use openraft::ServerState;
+use openraft::rt::WatchReceiver;
 use parking_lot::Mutex;
 use proto_api::v1::{StoreMember, StoreNode, StoreNodeStatus, StoreRole, StoreStatus};
 use proto_model::Rules;
@@ -58,7 +59,12 @@ impl Node {
 
     /// The leader; may be this node. `None` if no majority confirms it any more.
     pub(crate) fn leader_id(&self) -> Option<NodeId> {
-        let leader = self.cluster.raft.server_metrics().borrow().current_leader;
+        let leader = self
+            .cluster
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .current_leader;
         if self.majority_lost().is_some() {
             return None;
         }
@@ -111,7 +117,7 @@ impl Node {
 
     /// This node's own status.
     pub(crate) fn report(&self) -> StoreNode {
-        let metrics = self.cluster.raft.metrics().borrow().clone();
+        let metrics = self.cluster.raft.metrics().borrow_watched().clone();
         let health = &self.cluster.health;
         let reason = self.unready();
         let role = match metrics.state {

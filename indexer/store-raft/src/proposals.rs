@@ -6,8 +6,8 @@
 //!                                   ▲ at most `ENTRIES_IN_FLIGHT`
 //! ```
 //!
-//! openraft 0.9 gives each entry an fsync of its own, and reads no acknowledgement while entries
-//! wait. So on a slow disk only one entry is in flight, and it takes all waiting batches.
+//! openraft reads no acknowledgement while it waits for an entry's fsync. So on a slow disk only one
+//! entry is in flight, and it takes all waiting batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,19 +17,20 @@ use futures::{StreamExt, stream};
 use indexer_store::fsync::SLOW_FSYNC;
 use indexer_store::{AppendError, Appended, batch_weight, clock, stamped};
 use openraft::ServerState;
-use openraft::error::ClientWriteError;
+use openraft::errors::{ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
-use openraft::raft::ClientWriteResult;
+use openraft::rt::WatchReceiver;
+use openraft::type_config::alias::WatchReceiverOf;
 use proto_model::Batch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::RaftCluster;
+use crate::cluster::{RaftCluster, WriteResult};
 use crate::compat::BackwardCompatibleEventFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
-use crate::types::{NodeId, Proposal, RaftNode, TypeConfig};
+use crate::types::{Proposal, TypeConfig};
 
 /// Largest batch accepted, in bytes as [`batch_weight`] counts them.
 const BATCH_BYTES: usize = 8 << 20;
@@ -215,15 +216,13 @@ fn unknown(why: &str) -> AppendError {
 }
 
 /// Returns once this node no longer leads in its current term.
-async fn leadership_lost(
-    mut metrics: tokio::sync::watch::Receiver<RaftServerMetrics<NodeId, RaftNode>>,
-) {
+async fn leadership_lost(mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>) {
     let term = metrics.borrow_and_update().vote.leader_id().term;
-    let lost = |current: &RaftServerMetrics<NodeId, RaftNode>| {
+    let lost = |current: &RaftServerMetrics<TypeConfig>| {
         current.state != ServerState::Leader || current.vote.leader_id().term != term
     };
     // If the channel is closed, the node has stopped, and the proposal fails by itself.
-    if metrics.wait_for(lost).await.is_err() {
+    if metrics.wait_until(lost).await.is_err() {
         std::future::pending().await
     }
 }
@@ -277,21 +276,17 @@ impl Proposer {
 
         let begun = Instant::now();
         let lost = leadership_lost(self.cluster.raft.server_metrics());
-        let proposal = Proposal::Batches(batches);
-        let applied = match self.cluster.raft.client_write_ff(proposal).await {
-            // openraft answers when the entry is applied or truncated. Neither happens if a
-            // snapshot of the next leader covers the entry.
-            Ok(answered) => tokio::select! {
-                biased;
-                answered = answered => answered.map_err(|_| stopped()).and_then(applied),
-                () = lost => Err(unknown("this node no longer leads")),
-                () = tokio::time::sleep(self.deadline) => {
-                    Err(unknown("no majority has answered in time"))
-                }
-            },
-            Err(fatal) => Err(AppendError::Closed {
-                reason: fatal.to_string(),
-            }),
+        let write = || {
+            self.cluster
+                .raft
+                .client_write(Proposal::Batches(batches.clone()))
+        };
+        // A deposed leader gets openraft's answer only when it hears from its successor.
+        let applied = tokio::select! {
+            biased;
+            written = self.cluster.write_with_lease(write) => applied(written),
+            () = lost => Err(unknown("this node no longer leads")),
+            () = tokio::time::sleep(self.deadline) => Err(unknown("no majority has answered in time")),
         };
         self.metrics.committed(begun.elapsed());
 
@@ -327,17 +322,23 @@ fn group(
     group
 }
 
-fn applied(result: ClientWriteResult<TypeConfig>) -> Result<Vec<Appended>, AppendError> {
+fn applied(result: WriteResult) -> Result<Vec<Appended>, AppendError> {
     match result {
         Ok(written) if written.data.batches.is_empty() => Err(AppendError::Unavailable {
             reason: "the history has not begun".into(),
         }),
         Ok(written) => Ok(written.data.batches),
-        Err(ClientWriteError::ForwardToLeader(forward)) => Err(AppendError::NotLeader {
-            leader: forward.leader_node.map(|node| node.addr),
-        }),
-        Err(error) => Err(AppendError::Unavailable {
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+            Err(AppendError::NotLeader {
+                leader: forward.leader_node.map(|node| node.addr),
+            })
+        }
+        Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+            Err(unknown("this node no longer leads"))
+        }
+        Err(RaftError::APIError(error)) => Err(AppendError::Unavailable {
             reason: error.to_string(),
         }),
+        Err(RaftError::Fatal(_)) => Err(stopped()),
     }
 }

@@ -18,7 +18,7 @@ use indexer_store::{
     ConfigurationOffer, StateSettings, WatchedState, configuring, negotiate, read_directory,
 };
 use openraft::storage::RaftLogStorage;
-use openraft::{LogId, Membership, Snapshot, SnapshotMeta, StoredMembership};
+use openraft::vote::RaftLeaderId;
 use proto_model::{HistoryId, Revision};
 use serde::Serialize;
 
@@ -27,7 +27,10 @@ use crate::replay::replay;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::store::{StartError, open, unreadable};
-use crate::types::{ClusterId, NodeId, RaftNode, SnapshotImage, next_index, random_id};
+use crate::types::{
+    ClusterId, LeaderId, LogId, Membership, RaftNode, Snapshot, SnapshotImage, SnapshotMeta,
+    StoredMembership, next_index, random_id,
+};
 
 /// The temporary copy of a node's directory, within the new directory.
 const COPY: &str = "recovering";
@@ -253,20 +256,17 @@ async fn apply_log(machine: &StateMachine) -> Result<(), StartError> {
 }
 
 /// A snapshot at the first entry of a log, which makes this node the only member.
-fn first_snapshot(
-    settings: &RaftSettings,
-    disk: &NodeDisk,
-    snapshot_id: String,
-) -> SnapshotMeta<NodeId, RaftNode> {
+fn first_snapshot(settings: &RaftSettings, disk: &NodeDisk, snapshot_id: String) -> SnapshotMeta {
     let node = RaftNode {
         addr: settings.advertise.clone(),
         directory: disk.identity(),
     };
     let voters = vec![BTreeSet::from([settings.node_id])];
     let membership = Membership::new(voters, BTreeMap::from([(settings.node_id, node)]));
+    let membership = membership.expect("the voter is among the nodes");
 
     // Term 0, so that any election has a higher term.
-    let first = Some(LogId::default());
+    let first = Some(LogId::new(LeaderId::new(0, 0), 0));
     SnapshotMeta {
         last_log_id: first,
         last_membership: StoredMembership::new(first, membership),

@@ -3,6 +3,7 @@
 //! The crate's unit tests replace this module by `simulation::host`. A node must get threads and
 //! random numbers only from here, or simulations are not deterministic.
 
+pub(crate) use openraft_rt_tokio::TokioRuntime as RaftRuntime;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 

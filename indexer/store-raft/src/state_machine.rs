@@ -9,17 +9,17 @@
 
 mod position;
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::{Stream, TryStreamExt};
 use indexer_state::State;
 use indexer_store::{Appended, WatchedState};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StorageIOError, StoredMembership,
-};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::SnapshotMetaOf;
+use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use proto_model::{Batch, Revision};
 use tokio::sync::{Notify, Semaphore};
@@ -29,8 +29,8 @@ use crate::health::NodeHealth;
 use crate::runtime;
 use crate::state_machine::position::AppliedPosition;
 use crate::types::{
-    ClusterId, EntryApplyResult, NodeId, Proposal, RaftNode, SnapshotImage, TypeConfig,
-    entry_weight,
+    ClusterId, Entry, EntryApplyResult, EntryPayload, LogId, NodeId, OpenraftSnapshot, Proposal,
+    Snapshot, SnapshotImage, SnapshotMeta, StoredMembership, TypeConfig, entry_weight,
 };
 
 #[derive(Clone)]
@@ -60,12 +60,12 @@ pub(crate) struct SharedStateMachine {
 
 /// A log entry with its batches decoded, which another thread than the applying one can do.
 pub(crate) struct DecodedEntry {
-    entry: Entry<TypeConfig>,
+    entry: Entry,
     batches: Vec<Batch>,
 }
 
 impl DecodedEntry {
-    pub(crate) fn of(entry: Entry<TypeConfig>) -> Result<Self, AnyError> {
+    pub(crate) fn of(entry: Entry) -> Result<Self, AnyError> {
         let encoded = match &entry.payload {
             EntryPayload::Normal(Proposal::Batches(encoded)) => encoded.as_slice(),
             _ => &[],
@@ -113,11 +113,11 @@ impl SharedStateMachine {
 
     /// The last index in the snapshot on the disk.
     pub(crate) fn saved_index(&self) -> Option<u64> {
-        Some(self.disk.snapshot()?.meta.last_log_id?.index)
+        Some(self.disk.snapshot_last()?.index)
     }
 
     /// The members at the last entry applied. Unlike openraft's membership, it is committed.
-    pub(crate) fn membership(&self) -> StoredMembership<NodeId, RaftNode> {
+    pub(crate) fn membership(&self) -> StoredMembership {
         self.position.lock().membership.clone()
     }
 
@@ -176,11 +176,14 @@ impl SharedStateMachine {
     }
 
     /// Blocks.
-    fn apply(&self, entries: Vec<Entry<TypeConfig>>) -> Result<Vec<EntryApplyResult>, AnyError> {
-        entries
-            .into_iter()
-            .map(|entry| self.apply_entry(&DecodedEntry::of(entry)?, 0))
-            .collect()
+    fn apply(&self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), AnyError> {
+        for (entry, responder) in entries {
+            let applied = self.apply_entry(&DecodedEntry::of(entry)?, 0)?;
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
+        }
+        Ok(())
     }
 
     /// Blocks. In a running node, the caller must hold `applying`. `backlog_bytes` is what a replay
@@ -262,7 +265,7 @@ impl SharedStateMachine {
     }
 
     /// The current state. Do not call it concurrently with `apply`.
-    fn snapshot(&self) -> Snapshot<TypeConfig> {
+    fn snapshot(&self) -> Snapshot {
         let position = self.position.lock().clone();
         let (revision, state) = self.watched.state();
         let snapshot_id =
@@ -282,15 +285,14 @@ impl SharedStateMachine {
     }
 
     /// Installs a snapshot from the leader, on the disk first. The purge of the log waits for it.
-    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
-    async fn install(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
+    async fn install(&self, snapshot: Snapshot) -> io::Result<()> {
         let _applying = self.applying.acquire().await;
         let saved = self.disk.save_snapshot(snapshot.clone()).await;
         let saved = saved.map_err(|error| match error {
             DiskError::Failed { reason } => self.disk.fail(reason),
             other => self.disk.fail(other.to_string()),
         });
-        saved.map_err(|error| failed(AnyError::new(&error)))?;
+        saved.map_err(io::Error::other)?;
 
         let meta = snapshot.meta;
         let image = snapshot.snapshot;
@@ -312,28 +314,24 @@ impl SharedStateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Snapshot;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, RaftNode>), StorageError<NodeId>>
-    {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let position = self.shared.position.lock().clone();
         Ok((position.applied, position.membership))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplyResult>, StorageError<NodeId>>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let entries: Vec<_> = entries.into_iter().collect();
+        let entries = entries.try_collect().await?;
         let shared = Arc::clone(&self.shared);
 
         let _applying = self.shared.applying.acquire().await;
         let applied = runtime::spawn_blocking(async move { shared.apply(entries) }).await;
-        let applied = applied.unwrap_or_else(|error| Err(AnyError::new(&error)));
-        applied.map_err(failed)
+        applied.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
     /// Copies the state now: openraft asks for a builder between two applies.
@@ -345,25 +343,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<SnapshotImage>, StorageError<NodeId>> {
-        // Snapshots arrive whole, so openraft never writes to this one.
-        Ok(self.shared.snapshot().snapshot)
-    }
-
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<NodeId, RaftNode>,
-        snapshot: Box<SnapshotImage>,
-    ) -> Result<(), StorageError<NodeId>> {
-        let meta = meta.clone();
-        self.shared.install(Snapshot { meta, snapshot }).await
+        _meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: Snapshot,
+    ) -> io::Result<()> {
+        self.shared.install(snapshot).await
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<NodeId>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<OpenraftSnapshot>> {
         // A node far behind gets the current state, not the saved snapshot. That state is
         // committed, and fewer entries must follow it.
         let mut snapshot = self.shared.snapshot();
@@ -373,24 +361,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             snapshot.meta = saved.meta;
         }
-        Ok(Some(snapshot))
+        Ok(Some(snapshot.into()))
     }
-}
-
-fn failed(error: AnyError) -> StorageError<NodeId> {
-    StorageIOError::write_state_machine(error).into()
 }
 
 /// Writes a snapshot while entries continue to be applied.
 pub(crate) struct SnapshotBuilder {
     disk: NodeDisk,
-    snapshot: Snapshot<TypeConfig>,
+    snapshot: Snapshot,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<NodeId>> {
+    type SnapshotData = Snapshot;
+
+    async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         let saved = self.disk.save_snapshot(self.snapshot.clone()).await;
-        saved.map_err(|error| failed(AnyError::new(&error)))?;
-        Ok(self.snapshot.clone())
+        saved.map_err(io::Error::other)?;
+        Ok(self.snapshot.clone().into())
     }
 }

@@ -15,7 +15,7 @@ use indexer_store::{
     WatchedStateStats, register_state_metrics,
 };
 use openraft::storage::RaftLogStorage;
-use openraft::{Config, Raft, Snapshot, SnapshotPolicy};
+use openraft::{Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
 use proto_api::v1::store_admin_server::StoreAdminServer;
 use proto_model::{Batch, Cursor, Publisher, Revision};
@@ -50,7 +50,7 @@ use crate::tasks;
 use crate::tasks::addresses::follow_addresses;
 use crate::tasks::agreement::agree;
 use crate::tasks::enrolment::enrol;
-use crate::types::{NodeId, TypeConfig, next_index};
+use crate::types::{NodeId, Snapshot, next_index};
 use crate::watch::WatchServer;
 use crate::{host, runtime};
 
@@ -263,9 +263,12 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
     let links = RaftLinkFactory {
         client: Arc::clone(&client),
         metrics: Arc::clone(&metrics),
+        log_keep_entries: settings.log_keep_entries,
+        lanes: Arc::default(),
     };
-    let config = Arc::new(config(&settings)?);
-    let raft: Raft<TypeConfig> = Raft::new(settings.node_id, config, links, disk, machine)
+    let is_only_voter = shared.membership().voter_ids().eq([settings.node_id]);
+    let config = Arc::new(config(&settings, is_only_voter)?);
+    let raft = Raft::new(settings.node_id, config, links, disk, machine)
         .await
         .map_err(unreadable)?;
     shared.run();
@@ -397,9 +400,10 @@ pub(crate) fn unreadable(error: impl std::fmt::Display) -> StartError {
     }
 }
 
-fn config(settings: &RaftSettings) -> Result<Config, StartError> {
+fn config(settings: &RaftSettings, is_only_voter: bool) -> Result<Config, StartError> {
     let tuning = &settings.tuning;
-    // How long openraft's voters refuse other candidates after they heard a leader.
+    // How long openraft's voters refuse other candidates after they heard a leader, and how long a
+    // leader takes writes after a majority has heard it.
     let lease = millis(tuning.election_timeout_min);
 
     let config = Config {
@@ -409,11 +413,16 @@ fn config(settings: &RaftSettings) -> Result<Config, StartError> {
         election_timeout_max: lease,
         // See `elections`.
         enable_elect: false,
+        enable_pre_vote: Some(false),
+        // A restarted leader would campaign without a pre-vote, and unseat its successor.
+        enable_leader_restore: Some(is_only_voter),
+        // An entry is replicated while the next one is written.
+        broadcast_submitted_on_append: Some(true),
+        // A node stores entries and votes also while it applies none, as during a repair.
+        enable_unbounded_state_machine_buffer: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.log_keep_entries,
         max_payload_entries: settings.entries_per_message,
-        // A follower gets a snapshot only if the log no longer reaches back far enough.
-        replication_lag_threshold: u64::MAX,
         ..Config::default()
     };
     config.validate().map_err(unreadable)

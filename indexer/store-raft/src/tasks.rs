@@ -13,13 +13,14 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use indexer_store::WatchedState;
-use openraft::{RaftMetrics, ServerState};
+use openraft::rt::WatchReceiver;
+use openraft::{Instant, RaftMetrics, ServerState};
 
 use crate::membership::REMOVAL_CHECK_INTERVAL;
 use crate::node::Node;
 use crate::runtime;
 use crate::settings::RaftSettings;
-use crate::types::{ClusterId, NodeId, Proposal, RaftNode, random_id};
+use crate::types::{ClusterId, Proposal, TypeConfig, random_id};
 
 /// How long a snapshot may take before it is checked again whether one is due.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -59,7 +60,7 @@ pub(crate) async fn follow_raft(node: Arc<Node>) {
 pub(crate) async fn begin_history(node: Arc<Node>) {
     let mut metrics = node.cluster.raft.server_metrics();
     while node.cluster.health.cluster().is_none() {
-        let leads = metrics.wait_for(|metrics| metrics.state == ServerState::Leader);
+        let leads = metrics.wait_until(|metrics| metrics.state == ServerState::Leader);
         // Another leader may have begun the history during the wait.
         if leads.await.is_err() || node.cluster.health.cluster().is_some() {
             return;
@@ -69,7 +70,8 @@ pub(crate) async fn begin_history(node: Arc<Node>) {
             cluster: ClusterId(random_id()),
             revision: WatchedState::fresh_revision(),
         };
-        if let Err(error) = Box::pin(node.cluster.raft.client_write(proposal)).await {
+        let write = || node.cluster.raft.client_write(proposal.clone());
+        if let Err(error) = node.cluster.write_with_lease(write).await {
             tracing::debug!("the history has not begun: {error}");
             tokio::time::sleep(node.cluster.settings.tuning.heartbeat_interval).await;
         }
@@ -96,8 +98,8 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
 
         // Wait for this snapshot, so that only one is written at a time.
         let mut metrics = node.cluster.raft.data_metrics();
-        let written =
-            metrics.wait_for(|metrics| metrics.snapshot.map(|snapshot| snapshot.index) >= applied);
+        let written = metrics
+            .wait_until(|metrics| metrics.snapshot.map(|snapshot| snapshot.index) >= applied);
         // openraft takes none while another snapshot is being installed.
         let _ = tokio::time::timeout(SNAPSHOT_TIMEOUT, written).await;
     }
@@ -187,11 +189,11 @@ pub(crate) async fn detect_removal(node: Arc<Node>) {
     }
 }
 
-fn note_metrics(node: &Node, metrics: &RaftMetrics<NodeId, RaftNode>) {
+fn note_metrics(node: &Node, metrics: &RaftMetrics<TypeConfig>) {
     let membership = metrics.membership_config.membership();
     let quorum_age = match metrics.state {
         ServerState::Leader if membership.voter_ids().eq([metrics.id]) => Some(Duration::ZERO),
-        ServerState::Leader => metrics.millis_since_quorum_ack.map(Duration::from_millis),
+        ServerState::Leader => metrics.last_quorum_acked.map(|acked_at| acked_at.elapsed()),
         _ => None,
     };
     node.cluster.health.set_leading(quorum_age);

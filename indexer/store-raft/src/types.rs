@@ -6,12 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use indexer_state::State;
 use indexer_store::Appended;
-use openraft::{Entry, EntryPayload, LogId};
+use openraft::impls::leader_id_adv;
+use openraft::type_config::alias::{
+    EntryOf, EntryPayloadOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf,
+    VoteOf,
+};
 use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime;
-use crate::timeouts::ExtendedTimeoutRuntime;
 
 /// The id of a store node, chosen by the operator. A removed node's id may be reused, because
 /// members are also distinguished by their directory ids.
@@ -78,9 +81,18 @@ openraft::declare_raft_types!(
         R = EntryApplyResult,
         NodeId = NodeId,
         Node = RaftNode,
-        SnapshotData = SnapshotImage,
-        AsyncRuntime = ExtendedTimeoutRuntime,
+        // A term and a node id, ordered by both. Stored entries and votes have this form.
+        LeaderId = leader_id_adv::LeaderId<u64, NodeId>,
+        AsyncRuntime = runtime::RaftRuntime,
 );
+
+pub type LeaderId = LeaderIdOf<TypeConfig>;
+pub type Vote = VoteOf<TypeConfig>;
+pub type LogId = LogIdOf<TypeConfig>;
+pub type Entry = EntryOf<TypeConfig>;
+pub type EntryPayload = EntryPayloadOf<TypeConfig>;
+pub type Membership = openraft::Membership<NodeId, RaftNode>;
+pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 
 /// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +107,15 @@ pub enum Proposal {
     Batches(Vec<Bytes>),
 }
 
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Begin { cluster, .. } => write!(f, "begin cluster {cluster}"),
+            Self::Batches(batches) => write!(f, "{} batches", batches.len()),
+        }
+    }
+}
+
 /// The result of applying an entry. Never leaves this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryApplyResult {
@@ -103,8 +124,36 @@ pub struct EntryApplyResult {
     pub batches: Vec<Appended>,
 }
 
-/// A state and its position. openraft's `SnapshotMeta` has the log entry that it
-/// follows, and the members at that entry.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    pub meta: SnapshotMeta,
+    pub snapshot: Box<SnapshotImage>,
+}
+
+/// A snapshot as openraft takes it. The data is the whole [`Snapshot`], so that its id is kept.
+pub type OpenraftSnapshot = SnapshotOf<TypeConfig, Snapshot>;
+
+impl From<Snapshot> for OpenraftSnapshot {
+    fn from(snapshot: Snapshot) -> Self {
+        let meta = SnapshotMetaOf::<TypeConfig> {
+            last_log_id: snapshot.meta.last_log_id,
+            last_membership: snapshot.meta.last_membership.clone(),
+        };
+        Self { meta, snapshot }
+    }
+}
+
+/// A snapshot's place in the log, as it is stored and sent. openraft's own type drops the id.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotMeta {
+    pub last_log_id: Option<LogId>,
+    /// The members at that entry.
+    pub last_membership: StoredMembership,
+    /// Also holds the ids of removed nodes, and the origin of a recovered Raft cluster.
+    pub snapshot_id: String,
+}
+
+/// A state and its revision.
 #[derive(Debug, Clone)]
 pub struct SnapshotImage {
     /// `None` before the history begins.
@@ -119,7 +168,7 @@ pub struct SnapshotImage {
 pub(crate) const ENTRY_OVERHEAD: usize = 256;
 
 /// Approximate size of an entry, in bytes.
-pub(crate) fn entry_weight(entry: &Entry<TypeConfig>) -> usize {
+pub(crate) fn entry_weight(entry: &Entry) -> usize {
     let content = match &entry.payload {
         EntryPayload::Normal(Proposal::Batches(batches)) => {
             batches.iter().map(|batch| batch.len() + 32).sum()
@@ -130,6 +179,6 @@ pub(crate) fn entry_weight(entry: &Entry<TypeConfig>) -> usize {
 }
 
 /// The index after this entry, 0 before any.
-pub(crate) fn next_index(last: Option<&LogId<NodeId>>) -> u64 {
+pub(crate) fn next_index(last: Option<&LogId>) -> u64 {
     last.map_or(0, |id| id.index.saturating_add(1))
 }

@@ -17,10 +17,12 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use indexer_store::{IndexWatch, Position, WatchError, WatchItem, WatchStream, WatchedState};
+use openraft::{LinearizerOption, ReadPolicy};
 use proto_model::Revision;
 
 use crate::cluster::RaftCluster;
 use crate::rpc::client::COMMITTED_TIMEOUT;
+use crate::rpc::network::FSYNC_ALLOWANCE;
 
 /// How long a reader that is ahead of this node waits for the node to catch up.
 const BEHIND_MAX: Duration = Duration::from_secs(10);
@@ -121,7 +123,9 @@ impl WatchServer {
     /// At the leader: the committed revision, after a quorum has confirmed that this node
     /// still leads.
     pub(crate) async fn confirmed_revision(&self) -> Result<Option<Revision>, String> {
-        let confirmed = Box::pin(self.cluster.raft.ensure_linearizable());
+        let limit = self.cluster.settings.tuning.heartbeat_interval + FSYNC_ALLOWANCE;
+        let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
+        let confirmed = Box::pin(self.cluster.raft.ensure_linearizable(read_index));
         let confirmed = tokio::time::timeout(COMMITTED_TIMEOUT, confirmed).await;
         let confirmed = confirmed.map_err(|_| "no quorum answers")?;
         confirmed.map_err(|error| error.to_string())?;

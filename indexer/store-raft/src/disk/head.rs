@@ -3,13 +3,12 @@
 //! The head is the last record of every write, so everything that it refers to exists. Anything
 //! else in the database was never acknowledged. [`DurableLogView`] is the readers' view.
 
-use openraft::{LogId, SnapshotMeta, Vote};
 use proto_model::Revision;
 use serde::{Deserialize, Serialize};
 
 use super::index::LogEntryIndex;
 use super::record::{checked, record};
-use crate::types::{ClusterId, DirectoryId, NodeId, RaftNode, random_id};
+use crate::types::{ClusterId, DirectoryId, LogId, NodeId, SnapshotMeta, Vote, random_id};
 
 const SEED: u64 = 0x6b76_7261_6865_6164;
 
@@ -23,15 +22,15 @@ pub(super) struct Head {
     pub(super) cluster: Option<ClusterId>,
     /// Counts the writes. The marker has the last one acknowledged.
     pub(super) write: u64,
-    pub(super) vote: Option<Vote<NodeId>>,
+    pub(super) vote: Option<Vote>,
     /// The last entry purged because a snapshot covers it.
-    pub(super) purged: Option<LogId<NodeId>>,
+    pub(super) purged: Option<LogId>,
     /// The index of the first entry, if there are any.
     pub(super) first: u64,
     /// The last entry, or `purged` if there is none.
-    pub(super) last: Option<LogId<NodeId>>,
+    pub(super) last: Option<LogId>,
     /// An entry known to be committed; there may be later ones.
-    pub(super) committed: Option<LogId<NodeId>>,
+    pub(super) committed: Option<LogId>,
     pub(super) snapshot: Option<StoredSnapshot>,
 }
 
@@ -39,7 +38,7 @@ pub(super) struct Head {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredSnapshot {
     /// The log entry that the snapshot follows, and the members at that entry.
-    pub meta: SnapshotMeta<NodeId, RaftNode>,
+    pub meta: SnapshotMeta,
     pub(super) cluster: Option<ClusterId>,
     pub(super) revision: Revision,
     pub(super) bytes: u64,
@@ -87,13 +86,14 @@ impl Head {
 pub(super) struct DurableLogView {
     pub(super) head: Head,
     /// The last entry that openraft has reported as committed.
-    pub(super) committed: Option<LogId<NodeId>>,
+    pub(super) committed: Option<LogId>,
     pub(super) index: LogEntryIndex,
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
+    use crate::types::LeaderId;
+    use openraft::vote::RaftLeaderId;
 
     use super::*;
     use crate::golden;
@@ -106,7 +106,7 @@ mod tests {
             write: 9,
             vote: Some(Vote::new(2, 1)),
             first: 4,
-            last: Some(LogId::new(CommittedLeaderId::new(2, 1), 6)),
+            last: Some(LogId::new(LeaderId::new(2, 1), 6)),
             ..Head::of(3)
         };
 

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use openraft::Entry;
 use smallvec::SmallVec;
 
-use crate::types::{ENTRY_OVERHEAD, TypeConfig, entry_weight};
+use crate::types::{ENTRY_OVERHEAD, Entry, entry_weight};
 
 /// The slots of one entry, in order.
 pub(super) type EntrySlots = SmallVec<u32, 2>;
@@ -16,7 +15,7 @@ pub(super) struct EntryLocation {
     /// Size as stored, with a fixed overhead.
     pub(super) bytes: u32,
     /// Cached for the newest entries only.
-    pub(super) entry: Option<Box<Entry<TypeConfig>>>,
+    pub(super) entry: Option<Box<Entry>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +49,7 @@ impl LogEntryIndex {
         index: u64,
         slots: EntrySlots,
         length: usize,
-        entry: Option<Entry<TypeConfig>>,
+        entry: Option<Entry>,
     ) {
         if self.entries.is_empty() {
             self.first = index;
@@ -107,7 +106,7 @@ impl LogEntryIndex {
         }
     }
 
-    fn uncache(&mut self, entry: Option<Box<Entry<TypeConfig>>>) {
+    fn uncache(&mut self, entry: Option<Box<Entry>>) {
         if let Some(entry) = entry {
             self.in_memory -= 1;
             self.weight_in_memory -= entry_weight(&entry);

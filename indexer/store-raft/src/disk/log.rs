@@ -3,12 +3,11 @@
 //! Recent entries stay in memory; older ones are read from the disk.
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{
-    AnyError, Entry, LogId, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote,
-};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
 
 use super::NodeDisk;
 use super::database::{Database, SledTreeId};
@@ -18,19 +17,17 @@ use super::index::EntryLocation;
 use super::record::{LogEntryPiece, RECORD, decode};
 use super::writer::DiskWriter;
 use crate::runtime;
-use crate::types::{NodeId, TypeConfig, entry_weight, next_index};
+use crate::types::{Entry, LogId, TypeConfig, Vote, entry_weight, next_index};
 
 /// Most bytes of entries that one read for replication returns, and so what a follower gets for
 /// one fsync.
 const READ_BYTES: usize = 4 << 20;
 
-type StorageResult<T> = Result<T, StorageError<NodeId>>;
-
 impl RaftLogReader<TypeConfig> for NodeDisk {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> StorageResult<Vec<Entry<TypeConfig>>> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -41,18 +38,20 @@ impl RaftLogReader<TypeConfig> for NodeDisk {
             Bound::Excluded(to) => *to,
             Bound::Unbounded => u64::MAX,
         };
-        self.entries(from..to, usize::MAX).await.map_err(reading)
+        self.entries(from..to, usize::MAX)
+            .await
+            .map_err(io::Error::other)
     }
 
-    /// Returns nothing if `start` has been purged. A replication task that openraft has replaced may
-    /// still ask for it, and would send any later entries as if they began there.
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> StorageResult<Vec<Entry<TypeConfig>>> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.storage.memory.lock().head.vote)
+    }
+
+    /// Returns nothing if `start` has been purged, because openraft would send any later entries as
+    /// if they began there.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.entries(start..end, READ_BYTES).await;
-        let mut entries = entries.map_err(reading)?;
+        let mut entries = entries.map_err(io::Error::other)?;
         if entries
             .first()
             .is_some_and(|first| first.log_id.index != start)
@@ -66,7 +65,7 @@ impl RaftLogReader<TypeConfig> for NodeDisk {
 impl RaftLogStorage<TypeConfig> for NodeDisk {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> StorageResult<LogState<TypeConfig>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let memory = self.storage.memory.lock();
         Ok(LogState {
             last_purged_log_id: memory.head.purged,
@@ -78,7 +77,7 @@ impl RaftLogStorage<TypeConfig> for NodeDisk {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = Some(*vote);
         *self.storage.latest_vote.lock() = vote;
 
@@ -87,62 +86,58 @@ impl RaftLogStorage<TypeConfig> for NodeDisk {
             Ok(())
         };
         let saved = self.write(change).await;
-        saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
-    }
-
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<NodeId>>> {
-        Ok(self.storage.memory.lock().head.vote)
+        saved.map_err(io::Error::other)
     }
 
     /// Kept in memory and written with the next change, because it only speeds up the next start.
-    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> StorageResult<()> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.storage.memory.lock().committed = committed;
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> StorageResult<Option<LogId<NodeId>>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.storage.memory.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> StorageResult<()>
+    /// Returns only when the entries are durable, although openraft would allow it sooner. So a node
+    /// with a hung disk falls silent, and no entry is replicated that its leader could lose.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
         let written = self.write(move |writer| writer.append(entries)).await;
-        callback.log_io_completed(written.map_err(std::io::Error::other));
+        written.map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
-        let last = self.id_before(log_id.index).await.map_err(writing)?;
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let end = next_index(last.as_ref());
+        if end >= next_index(self.storage.memory.lock().head.last.as_ref()) {
+            return Ok(());
+        }
+
+        let last = self.id_before(end).await.map_err(io::Error::other)?;
         let cut = self.write(move |writer| writer.truncate(last)).await;
-        cut.map_err(writing)
+        cut.map_err(io::Error::other)
     }
 
-    /// openraft purges as soon as it has queued a leader's snapshot for installing. A crash before
-    /// that snapshot is durable would leave neither the entries nor the snapshot.
-    async fn purge(&mut self, log_id: LogId<NodeId>) -> StorageResult<()> {
+    /// A crash after a purge and before its snapshot is durable would leave neither the entries nor
+    /// the snapshot. So the disk does not rely on the order of openraft's calls.
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if self.settings().purge_waits {
             self.covered(log_id).await;
         }
         let cut = self.write(move |writer| writer.purge(log_id)).await;
-        cut.map_err(writing)
+        cut.map_err(io::Error::other)
     }
-}
-
-fn reading(error: DiskError) -> StorageError<NodeId> {
-    StorageIOError::read_logs(AnyError::new(&error)).into()
-}
-
-fn writing(error: DiskError) -> StorageError<NodeId> {
-    StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
 impl NodeDisk {
     /// The id of the entry before `index`.
-    async fn id_before(&self, index: u64) -> Result<Option<LogId<NodeId>>, DiskError> {
+    async fn id_before(&self, index: u64) -> Result<Option<LogId>, DiskError> {
         {
             let memory = self.storage.memory.lock();
             if index <= memory.head.first {
@@ -160,11 +155,7 @@ impl NodeDisk {
     }
 
     /// The existing entries of the range, up to `bytes`; the first entry is returned regardless.
-    async fn entries(
-        &self,
-        range: Range<u64>,
-        bytes: usize,
-    ) -> Result<Vec<Entry<TypeConfig>>, DiskError> {
+    async fn entries(&self, range: Range<u64>, bytes: usize) -> Result<Vec<Entry>, DiskError> {
         let (range, in_memory) = {
             let DurableLogView { head, index, .. } = &*self.storage.memory.lock();
             let range = range.start.max(head.first)..range.end.min(next_index(head.last.as_ref()));
@@ -187,7 +178,7 @@ impl NodeDisk {
 
     /// As [`entries`](Self::entries), but blocks if an entry is not cached. An entry may be evicted
     /// from the cache at any moment.
-    fn read(&self, range: Range<u64>, bytes: usize) -> Result<Vec<Entry<TypeConfig>>, DiskError> {
+    fn read(&self, range: Range<u64>, bytes: usize) -> Result<Vec<Entry>, DiskError> {
         let mut found = Vec::new();
         let mut taken = 0_usize;
         for index in range {
@@ -209,7 +200,7 @@ impl NodeDisk {
     }
 
     /// `None` if the entry is not in the log. Blocks if it is not cached.
-    pub(crate) fn read_one(&self, index: u64) -> Result<Option<Entry<TypeConfig>>, DiskError> {
+    pub(crate) fn read_one(&self, index: u64) -> Result<Option<Entry>, DiskError> {
         let slots_of = || {
             let memory = self.storage.memory.lock();
             memory.index.get(index).map(|found| found.slots.clone())
@@ -241,7 +232,7 @@ pub(super) fn read_slots(
     database: &dyn Database,
     index: u64,
     slots: &[u32],
-) -> Result<Entry<TypeConfig>, DatabaseError> {
+) -> Result<Entry, DatabaseError> {
     let mut bytes = Vec::with_capacity(slots.len() * RECORD);
     for (slot, number) in slots.iter().zip(0..) {
         let value = database.get(SledTreeId::Log, &slot.to_be_bytes())?;

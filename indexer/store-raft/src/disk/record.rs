@@ -8,10 +8,9 @@
 //! segment into a file that it never syncs. So records are small enough that twenty of them stay
 //! below that size.
 
-use openraft::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::types::{TypeConfig, entry_weight};
+use crate::types::{Entry, entry_weight};
 
 /// Longest record, in bytes. sled keeps several hundred pages in memory whatever its cache's size,
 /// so records of 24 KiB cost 30 MiB more than those of 12. With sled's own header, a record fits the
@@ -93,7 +92,7 @@ pub(super) fn placeholder() -> Vec<u8> {
     record(PIECE_SEED, &[&[0; 8], &index, &[0; 4], &[0; 4]])
 }
 
-pub(super) fn encode(entry: &Entry<TypeConfig>) -> Result<Vec<u8>, String> {
+pub(super) fn encode(entry: &Entry) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::with_capacity(entry_weight(entry));
     postcard::to_extend(entry, &mut bytes).map_err(|error| error.to_string())?;
     if bytes.len() > ENTRY_MAX {
@@ -105,7 +104,7 @@ pub(super) fn encode(entry: &Entry<TypeConfig>) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<Entry<TypeConfig>, String> {
+pub(super) fn decode(bytes: &[u8]) -> Result<Entry, String> {
     postcard::from_bytes(bytes).map_err(|error| error.to_string())
 }
 

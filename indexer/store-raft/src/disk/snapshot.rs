@@ -12,7 +12,6 @@ use std::path::PathBuf;
 
 use indexer_state::State;
 use indexer_store::snapshot_file;
-use openraft::{LogId, Snapshot};
 use proto_model::Rules;
 
 use super::database::snapshot_path;
@@ -21,13 +20,19 @@ use super::head::StoredSnapshot;
 use super::throttle::SnapshotWriteThrottle;
 use super::{DiskSettings, NodeDisk, compat};
 use crate::runtime;
-use crate::types::{NodeId, SnapshotImage, TypeConfig};
+use crate::types::{LogId, Snapshot, SnapshotImage};
 
 impl NodeDisk {
     /// The active snapshot's metadata.
     #[must_use]
     pub fn snapshot(&self) -> Option<StoredSnapshot> {
         self.storage.memory.lock().head.snapshot.clone()
+    }
+
+    /// The last entry that the active snapshot covers.
+    pub(crate) fn snapshot_last(&self) -> Option<LogId> {
+        let memory = self.storage.memory.lock();
+        memory.head.snapshot.as_ref()?.meta.last_log_id
     }
 
     /// The path of the active snapshot's file, if somebody has removed that file. Blocks.
@@ -46,7 +51,7 @@ impl NodeDisk {
     ///
     /// # Errors
     /// If the snapshot is unreadable or damaged.
-    pub fn load_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, OpenError> {
+    pub fn load_snapshot(&self) -> Result<Option<Snapshot>, OpenError> {
         // Keeps a new snapshot from removing this one meanwhile.
         let _lock = self.storage.snapshot_lock.lock();
         let Some(stored) = self.snapshot() else {
@@ -114,13 +119,13 @@ impl NodeDisk {
     ///
     /// # Errors
     /// If the disk has failed, or the image is of another Raft cluster.
-    pub async fn save_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
+    pub async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), DiskError> {
         let disk = self.clone();
         let saved = runtime::spawn_blocking(async move { disk.write_snapshot(snapshot) }).await;
         saved.unwrap_or_else(|error| Err(failed(error)))
     }
 
-    fn write_snapshot(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), DiskError> {
+    fn write_snapshot(&self, snapshot: Snapshot) -> Result<(), DiskError> {
         let meta = snapshot.meta;
         let image = snapshot.snapshot;
         let _lock = self.storage.snapshot_lock.lock();
@@ -190,11 +195,11 @@ impl NodeDisk {
     }
 
     /// Waits until the active snapshot covers this entry, or the disk has failed.
-    pub(super) async fn covered(&self, entry: LogId<NodeId>) {
+    pub(super) async fn covered(&self, entry: LogId) {
         let covered = async {
             loop {
                 let saved = self.storage.snapshot_saved.notified();
-                if self.snapshot().and_then(|active| active.meta.last_log_id) >= Some(entry) {
+                if self.snapshot_last() >= Some(entry) {
                     return;
                 }
                 saved.await;

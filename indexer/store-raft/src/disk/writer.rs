@@ -25,7 +25,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use openraft::{Entry, LogId};
 use parking_lot::Mutex;
 
 use super::NodeDisk;
@@ -36,7 +35,7 @@ use super::index::EntrySlots;
 use super::record::{encode, pieces};
 use super::slots::LogSlotAllocator;
 use crate::runtime;
-use crate::types::{NodeId, TypeConfig, next_index};
+use crate::types::{Entry, LogId, next_index};
 
 #[derive(Debug)]
 pub(super) struct DiskWriter {
@@ -104,7 +103,7 @@ impl DiskWriter {
         Ok(())
     }
 
-    pub(super) fn append(&mut self, entries: Vec<Entry<TypeConfig>>) -> Result<(), String> {
+    pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<(), String> {
         for entry in entries {
             let id = entry.log_id;
             if id.index < next_index(self.head.purged.as_ref()) {
@@ -135,13 +134,13 @@ impl DiskWriter {
     }
 
     /// Removes every entry after `last`.
-    pub(super) fn truncate(&mut self, last: Option<LogId<NodeId>>) -> Result<(), String> {
+    pub(super) fn truncate(&mut self, last: Option<LogId>) -> Result<(), String> {
         self.head.last = last;
         self.cut()
     }
 
     /// Removes every entry up to this one.
-    pub(super) fn purge(&mut self, upto: LogId<NodeId>) -> Result<(), String> {
+    pub(super) fn purge(&mut self, upto: LogId) -> Result<(), String> {
         let head = &mut self.head;
         if head.purged >= Some(upto) {
             return Ok(());

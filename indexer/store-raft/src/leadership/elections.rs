@@ -1,13 +1,12 @@
 //! When this node campaigns for leadership, and the pre-vote before it.
 //!
-//! openraft 0.9 has no pre-vote: a node that was frozen or partitioned would unseat a leader that
-//! the other nodes still hear. So openraft's own timer is off. A node that has not heard from a
-//! leader for a random time between `timeout_min` and `timeout_max` first asks the other voters,
-//! and campaigns only if a majority would vote for it.
+//! Without a pre-vote, a node that was frozen or partitioned would unseat a leader that the other
+//! nodes still hear. A node that has not heard from a leader for a random time between `timeout_min`
+//! and `timeout_max` first asks the other voters, and campaigns only if a majority would vote for it.
 //!
-//! openraft 0.10.2 has pre-votes, but campaigns only after the voters' lease and one more timeout
-//! (`Engine::election_deadline`). With the lease of 800 ms that the defaults ask for, that is 1.0 to
-//! 1.6 s after a leader's last message, instead of 0.8 to 1.5 s.
+//! openraft's own timer and pre-vote are off. They begin only after the voters' lease and one more
+//! timeout (`Engine::election_deadline`). With the lease of 800 ms that the defaults ask for, that is
+//! 1.0 to 1.6 s after a leader's last message, instead of 0.8 to 1.5 s.
 //!
 //! Voters refuse if their log is longer, and for `timeout_min` after a leader's last message. So a
 //! lost leader is replaced within `timeout_max` plus the time of the election. A node that
@@ -21,7 +20,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use indexer_store::fsync::SLOW_FSYNC;
-use openraft::LogId;
+use openraft::rt::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
@@ -30,7 +29,7 @@ use super::keep_alive::{leader_alive_at, waited_for_disk_at};
 use crate::cluster::RaftCluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
-use crate::types::{NodeId, jitter};
+use crate::types::{LogId, NodeId, jitter};
 
 /// The answer to a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +76,7 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
         timer_started_at = Instant::now();
         if can_campaign(&cluster) && pre_vote(&cluster).await {
             tracing::info!("no leader is heard; standing for election");
-            if cluster.raft.trigger().elect().await.is_err() {
+            if cluster.raft.trigger().elect(false).await.is_err() {
                 return;
             }
         }
@@ -103,10 +102,7 @@ fn can_campaign(cluster: &RaftCluster) -> bool {
 
 /// The answer to a candidate whose log ends at `last`. The membership plays no part, as in
 /// openraft's votes: this node may have missed the change that made the candidate a voter.
-pub(crate) fn reply_to_pre_vote(
-    cluster: &RaftCluster,
-    last: Option<LogId<NodeId>>,
-) -> PreVoteAnswer {
+pub(crate) fn reply_to_pre_vote(cluster: &RaftCluster, last: Option<LogId>) -> PreVoteAnswer {
     let lease = cluster.settings.tuning.election_timeout_min;
     let is_recent = |time: Instant| time.elapsed() < lease;
     let waits_for_disk =
@@ -169,7 +165,7 @@ pub(super) async fn answers(cluster: &RaftCluster, member: &Member, limit: Durat
 async fn ask(
     cluster: &RaftCluster,
     voter: &Member,
-    last: Option<LogId<NodeId>>,
+    last: Option<LogId>,
     limit: Duration,
 ) -> Result<PreVoteAnswer, Status> {
     let (mut stub, call) = cluster.client.call(voter, wire::encode(&last))?;
@@ -183,17 +179,17 @@ async fn ask(
 pub(crate) async fn take_over(
     cluster: &RaftCluster,
     from: NodeId,
-    last: Option<LogId<NodeId>>,
+    last: Option<LogId>,
 ) -> Result<(), Status> {
     let raft = &cluster.raft;
-    if raft.server_metrics().borrow().current_leader != Some(from) {
+    if raft.server_metrics().borrow_watched().current_leader != Some(from) {
         return Err(Status::failed_precondition(
             "asked by a node that does not lead",
         ));
     }
 
     let mut metrics = raft.data_metrics();
-    let caught_up = metrics.wait_for(|metrics| metrics.last_log >= last);
+    let caught_up = metrics.wait_until(|metrics| metrics.last_log >= last);
     let limit = cluster.settings.tuning.election_timeout_max;
     let is_caught_up = matches!(tokio::time::timeout(limit, caught_up).await, Ok(Ok(_)));
     if !is_caught_up || !cluster.is_voter() {
@@ -201,6 +197,6 @@ pub(crate) async fn take_over(
     }
 
     tracing::info!(leader = from, "the leader goes; standing for election");
-    let elected = raft.trigger().elect().await;
+    let elected = raft.trigger().elect(false).await;
     elected.map_err(|error| Status::unavailable(error.to_string()))
 }

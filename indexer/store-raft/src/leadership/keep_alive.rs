@@ -1,6 +1,6 @@
 //! Keeps the election timers from running out while nodes wait for their disks.
 //!
-//! openraft 0.9 neither sends nor reads a message while it writes. So a slow write
+//! openraft neither sends heartbeats nor reads messages while it writes. So a slow write
 //!
 //! - holds its own node's timer, because a leader's message may be waiting;
 //! - makes a leader or candidate send keep-alives beside the log, which hold the voters' timers.
@@ -16,14 +16,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use indexer_store::fsync::HUNG_FSYNC;
-use openraft::Vote;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::cluster::RaftCluster;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
-use crate::types::NodeId;
+use crate::types::{NodeId, Vote};
 
 /// A write holds election timers from this time on. Several shorter ones in a row fit into an
 /// election timeout.
@@ -46,7 +45,7 @@ pub(super) fn leader_alive_at(cluster: &RaftCluster) -> Option<Instant> {
 }
 
 /// This node's vote, if it leads or campaigns.
-fn own_vote(cluster: &RaftCluster) -> Option<Vote<NodeId>> {
+fn own_vote(cluster: &RaftCluster) -> Option<Vote> {
     let vote = cluster.client.disk.latest_vote();
     vote.filter(|vote| vote.leader_id().node_id == cluster.settings.node_id)
 }
@@ -85,11 +84,7 @@ pub(super) async fn exchange_keep_alives(cluster: &RaftCluster) -> BTreeMap<Node
     join_all(sent).await.into_iter().flatten().collect()
 }
 
-async fn send(
-    cluster: &RaftCluster,
-    voter: &Member,
-    vote: Vote<NodeId>,
-) -> Result<Duration, Status> {
+async fn send(cluster: &RaftCluster, voter: &Member, vote: Vote) -> Result<Duration, Status> {
     let (mut stub, call) = cluster.client.call(voter, wire::encode(&vote))?;
     let limit = cluster.settings.tuning.heartbeat_interval;
     let reply = within(limit, stub.keep_alive(call)).await?;
@@ -97,7 +92,7 @@ async fn send(
 }
 
 /// Takes a keep-alive, unless its sender has been superseded. Returns this node's latest fsync.
-pub(crate) fn reply_to_keep_alive(cluster: &RaftCluster, vote: Vote<NodeId>) -> Duration {
+pub(crate) fn reply_to_keep_alive(cluster: &RaftCluster, vote: Vote) -> Duration {
     if Some(vote) >= cluster.client.disk.latest_vote() {
         cluster.health.hear_keep_alive();
     }

@@ -3,21 +3,23 @@
 //! A voter that hears a leader refuses other candidates. So a leader that still reaches one voter
 //! could keep a connected majority from electing another leader for ever.
 //!
-//! openraft 0.9 has neither this check nor a call to step down. A leader does step down when it
-//! grants a vote in a later term, so this node grants one to [`NOBODY`].
+//! openraft's own check only pauses the leader's messages, and it has no call to step down. A leader
+//! does step down when it grants a vote in a later term, so this node grants one to [`NOBODY`].
 
 use std::collections::BTreeSet;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use openraft::ServerState;
 use openraft::raft::VoteRequest;
-use openraft::{CommittedLeaderId, LogId, ServerState, Vote};
+use openraft::rt::WatchReceiver;
+use openraft::vote::RaftLeaderId;
 use tokio::time::sleep;
 
 use super::elections::answers;
 use crate::cluster::RaftCluster;
 use crate::health::millis;
-use crate::types::NodeId;
+use crate::types::{LeaderId, LogId, NodeId, Vote};
 
 /// No node has this id. openraft orders the votes of one term by node id, so every real candidate of
 /// the term can still get this node's vote, and the term's leader is not unseated.
@@ -31,7 +33,7 @@ pub(crate) async fn check_quorum(cluster: RaftCluster) {
             continue;
         };
 
-        // Acknowledgements alone do not decide, because they also cease while a voter receives a
+        // Acknowledgements alone do not decide, because they also cease while a voter installs a
         // snapshot, or while its disk is slow. An election would only begin that work again.
         let has_majority = is_acknowledged(&cluster) || majority_answers(&cluster).await;
         if !has_majority && !is_acknowledged(&cluster) {
@@ -42,7 +44,7 @@ pub(crate) async fn check_quorum(cluster: RaftCluster) {
 
 fn term_as_leader(cluster: &RaftCluster) -> Option<u64> {
     let metrics = cluster.raft.server_metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
 }
 
@@ -72,12 +74,12 @@ async fn majority_answers(cluster: &RaftCluster) -> bool {
     true
 }
 
-/// Ends this node's leadership of `term`. openraft refuses if the node has reached a later term, and
-/// during the first election timeout of a leadership.
+/// Ends this node's leadership of `term`. openraft refuses if the node has reached a later term,
+/// during the first election timeout of a leadership, and while a majority acknowledges it.
 async fn resign(cluster: &RaftCluster, term: u64) {
     let next_term = term + 1;
     // A vote is granted only to a log that is at least as long as this node's.
-    let longer_log = LogId::new(CommittedLeaderId::new(next_term, NOBODY), 0);
+    let longer_log = LogId::new(LeaderId::new(next_term, NOBODY), 0);
     let request = VoteRequest::new(Vote::new(next_term, NOBODY), Some(longer_log));
 
     let response = Box::pin(cluster.raft.vote(request)).await;

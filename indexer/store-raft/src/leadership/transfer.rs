@@ -13,13 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::rt::WatchReceiver;
 use tonic::Status;
 
 use crate::cluster::RaftCluster;
 use crate::proposals::ProposalQueue;
 use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
-use crate::types::NodeId;
+use crate::types::{NodeId, Vote};
 
 /// The successor and a voter each save a vote, the election's result and the first entry, in turn.
 const ELECTION_WRITES: u32 = 6;
@@ -56,7 +57,7 @@ impl LeadershipTransfer {
         }
 
         let timeout = self.cluster.settings.tuning.election_timeout_min;
-        // A new leader also refuses other candidates for `timeout_min`.
+        // A successor takes over only from a leader that it has heard, which a new one may not be.
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
 
@@ -117,13 +118,21 @@ impl LeadershipTransfer {
         let limit = limit + self.cluster.fsyncs().latest() * ELECTION_WRITES;
         let id = self.cluster.settings.node_id;
         let mut metrics = self.cluster.raft.server_metrics();
-        let other_leads = metrics.wait_for(|metrics| {
+        let other_leads = metrics.wait_until(|metrics| {
             metrics.state != ServerState::Leader
                 && metrics.current_leader.is_some_and(|leader| leader != id)
         });
         // The caller checks whether the transfer succeeded.
         let _ = tokio::time::timeout(limit, other_leads).await;
     }
+}
+
+/// This node's vote, while it leads and has asked a successor to campaign. A leader that a majority
+/// answers grants only a vote request that names this vote.
+pub(crate) fn transferring_vote(cluster: &RaftCluster) -> Option<Vote> {
+    cluster.health.successor()?;
+    let vote = cluster.client.disk.latest_vote();
+    vote.filter(|vote| vote.leader_id.node_id == cluster.settings.node_id)
 }
 
 /// Pauses appends during a transfer. Dropping it resumes appends and heartbeats.

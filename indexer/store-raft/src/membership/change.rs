@@ -1,18 +1,20 @@
 //! One change of the membership: the checks before it, and its entries in the log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use openraft::ChangeMembers;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::rt::WatchReceiver;
+use openraft::{ChangeMembers, Precondition};
 use proto_api::v1::{StoreRefusal, StoreRefusalReason};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::{Changed, MembershipManager, refusal, refuse};
+use crate::cluster::WriteResult;
 use crate::leadership::elections::answering;
 use crate::rpc::client::Member;
-use crate::types::{DirectoryId, NodeId, RaftNode};
+use crate::types::{DirectoryId, EntryPayload, Membership, NodeId, RaftNode};
 
 /// How long a change waits for the one before it.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -102,26 +104,48 @@ impl MembershipManager {
     }
 
     pub(super) async fn drop_member(&self, id: NodeId) -> Changed {
-        let change = if self.cluster.voters().contains(&id) {
-            ChangeMembers::RemoveVoters([id].into())
-        } else {
-            ChangeMembers::RemoveNodes([id].into())
-        };
-        self.apply(change).await
+        let mut voters = self.cluster.voters();
+        if voters.remove(&id) {
+            return self.change_voters(voters).await;
+        }
+        self.apply(ChangeMembers::RemoveNodes([id].into())).await
+    }
+
+    /// Changes the voters through a joint configuration, which openraft would skip for a single
+    /// voter. A voter that is left out leaves the membership.
+    pub(crate) async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Changed {
+        let current = self.cluster.membership();
+        let nodes = current.nodes().map(|(id, node)| (*id, node.clone()));
+        let nodes: BTreeMap<_, _> = nodes.collect();
+        let joint = Membership::new(vec![current.voter_ids().collect(), voters.clone()], nodes);
+        let joint =
+            joint.map_err(|error| refusal(StoreRefusalReason::Invalid, error.to_string()))?;
+
+        let raft = &self.cluster.raft;
+        self.changed(|| {
+            let unchanged = Precondition::LastMembershipLogId {
+                last_membership_log_id: *current.log_id(),
+            };
+            raft.append_membership(joint.clone(), EntryPayload::Blank, [unchanged])
+        })
+        .await?;
+
+        self.apply(ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
     pub(super) async fn apply(&self, change: ChangeMembers<NodeId, RaftNode>) -> Changed {
-        self.changed(self.cluster.raft.change_membership(change, false))
+        self.changed(|| self.cluster.raft.change_membership(change.clone(), false))
             .await
     }
 
     /// Waits until openraft has committed the change, and turns its errors into refusals.
-    pub(super) async fn changed<T>(
-        &self,
-        change: impl Future<Output = Result<T, RaftError<NodeId, ClientWriteError<NodeId, RaftNode>>>>,
-    ) -> Changed {
+    pub(super) async fn changed<F>(&self, change: impl Fn() -> F) -> Changed
+    where
+        F: Future<Output = WriteResult>,
+    {
         use StoreRefusalReason::{InProgress, Invalid, Unavailable};
-        let changed = timeout(CHANGE_TIMEOUT, Box::pin(change)).await;
+        let changed = self.cluster.write_with_lease(change);
+        let changed = timeout(CHANGE_TIMEOUT, Box::pin(changed)).await;
         let Ok(changed) = changed else {
             return refuse(
                 Unavailable,
@@ -135,13 +159,16 @@ impl MembershipManager {
                 let applied = *self.machine.membership().log_id();
                 let mut metrics = self.cluster.raft.server_metrics();
                 let published =
-                    metrics.wait_for(|metrics| *metrics.membership_config.log_id() >= applied);
+                    metrics.wait_until(|metrics| *metrics.membership_config.log_id() >= applied);
                 let _ = timeout(WAIT_TIMEOUT, published).await;
                 Ok(())
             }
             Err(RaftError::Fatal(fatal)) => refuse(Unavailable, fatal.to_string()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(self.not_leader())
+            Err(RaftError::APIError(
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
+            )) => Err(self.not_leader()),
+            Err(RaftError::APIError(ClientWriteError::PreconditionFailed(error))) => {
+                refuse(InProgress, error.to_string())
             }
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
                 let reason = match error {

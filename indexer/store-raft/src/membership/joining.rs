@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use indexer_store::WITH_TLS;
-use openraft::error::{InitializeError, RaftError};
+use openraft::errors::{InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::time::{sleep, timeout};
 
@@ -177,7 +177,7 @@ impl MembershipManager {
             addr: address,
             directory,
         };
-        self.changed(self.cluster.raft.add_learner(node_id, node, false))
+        self.changed(|| self.cluster.raft.add_learner(node_id, node.clone(), false))
             .await
     }
 

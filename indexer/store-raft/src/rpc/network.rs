@@ -6,32 +6,35 @@
 //! A follower takes at most 4 MiB of log for each fsync, which are about 240,000 block events.
 //! If all disks are slow, the store takes half of that.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use indexer_state::{ImagePiece, RestoreError, Restorer, State, StateLimits};
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, Snapshot, Vote};
+use parking_lot::Mutex;
 use proto_api::v1::RaftSnapshotPiece;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use crate::health::millis;
 use crate::metrics::NodeMetrics;
 use crate::rpc::client::{ConnectionPurpose, Member, MemberClient, within};
 use crate::rpc::message_limit::MessageLimit;
-use crate::rpc::wire::{self, SnapshotHead};
+use crate::rpc::wire::{self, AppendEntriesResponse, SnapshotHead};
 use crate::runtime;
-use crate::timeouts::FSYNC_ALLOWANCE;
-use crate::types::{NodeId, RaftNode, TypeConfig, jitter};
+use crate::types::{
+    NodeId, OpenraftSnapshot, RaftNode, Snapshot, TypeConfig, Vote, jitter, next_index,
+};
 
 /// Short delays, because a restarted node is back quickly.
 const RETRY: indexer_store::Backoff = indexer_store::Backoff {
@@ -39,43 +42,77 @@ const RETRY: indexer_store::Backoff = indexer_store::Backoff {
     max: Duration::from_millis(300),
 };
 
-type RpcError = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
+/// What a call may take beyond openraft's limit. Before it answers a new leader, a follower may save
+/// a vote, truncate its log, and append. If all disks are slow, an election takes about seven fsyncs
+/// longer.
+pub(crate) const FSYNC_ALLOWANCE: Duration = Duration::from_secs(3);
+
+type RpcError = RPCError<TypeConfig>;
 
 /// What all links of a node share.
 #[derive(Clone)]
 pub(crate) struct RaftLinkFactory {
     pub(crate) client: Arc<MemberClient>,
     pub(crate) metrics: Arc<NodeMetrics>,
+    /// The entries before a snapshot that a purge leaves in the log.
+    pub(crate) log_keep_entries: u64,
+    pub(crate) lanes: Arc<Mutex<BTreeMap<NodeId, Weak<AppendLane>>>>,
+}
+
+/// Lets one append at a time travel to a member, although openraft sends heartbeats and entries over
+/// two links. The receiver refuses a message that was overtaken, because its write count is lower. It
+/// also dates each message by the one before.
+#[derive(Default)]
+pub(crate) struct AppendLane {
+    /// Held while a message travels.
+    limit: tokio::sync::Mutex<MessageLimit>,
+    /// Whether entries travel, or wait to.
+    has_entries: AtomicBool,
+    /// Whether a refusal by the member was logged.
+    warned: AtomicBool,
 }
 
 pub(crate) struct RaftMemberLink {
     links: RaftLinkFactory,
     target: Member,
-    limit: MessageLimit,
-    /// Whether a refusal by the other node was logged.
-    warned: bool,
+    lane: Arc<AppendLane>,
+    /// Whether the last message with entries was withheld, so that the log could be purged.
+    yielded_to_purge: bool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for RaftLinkFactory {
     type Network = RaftMemberLink;
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
+        let lane = self.lanes.lock().get(&target).and_then(Weak::upgrade);
         RaftMemberLink {
             links: self.clone(),
             target: Member::new(target, node),
-            limit: MessageLimit::default(),
-            warned: false,
+            lane: lane.unwrap_or_default(),
+            yielded_to_purge: false,
         }
+    }
+
+    /// openraft asks for this link before the one for entries. Both get a new lane, so that they do
+    /// not wait for a call of an earlier term, or to an earlier address.
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
+        let lane = Arc::default();
+        {
+            let mut lanes = self.lanes.lock();
+            lanes.retain(|_, lane| lane.strong_count() > 0);
+            lanes.insert(target, Arc::downgrade(&lane));
+        }
+        self.new_client(target, node).await
     }
 }
 
 impl RaftMemberLink {
-    fn failed(&mut self, rpc: &'static str, status: &Status) -> RpcError {
+    fn failed(&self, rpc: &'static str, status: &Status) -> RpcError {
         self.links.metrics.rpc_failed(rpc);
         self.links.client.end_if_replaced(status);
 
-        if status.code() == Code::FailedPrecondition && !self.warned {
-            self.warned = true;
+        let is_rejected = status.code() == Code::FailedPrecondition;
+        if is_rejected && !self.lane.warned.swap(true, Ordering::Relaxed) {
             // Wrong Raft cluster, node or version: an operator must act, unless DNS is only late.
             tracing::warn!(
                 target_node = self.target.id,
@@ -90,69 +127,96 @@ impl RaftMemberLink {
             _ => Unreachable::new(status).into(),
         }
     }
-}
 
-impl RaftNetwork<TypeConfig> for RaftMemberLink {
-    async fn append_entries(
-        &mut self,
+    /// Whether the request has entries that the saved snapshot allows to purge. openraft keeps them
+    /// until a call to the member fails. So a member that is slower than the writers would make the
+    /// log grow without bound, instead of getting a snapshot.
+    fn holds_purge_back(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let covered_end = next_index(self.links.client.disk.snapshot_last().as_ref());
+        let kept_from = covered_end.saturating_sub(self.links.log_keep_entries);
+        next_index(request.prev_log_id.as_ref()) < kept_from
+    }
+
+    /// Waits for the lane, and sends as many of the entries as fit into a message.
+    async fn send_append(
+        &self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, Status> {
+        let client = &self.links.client;
         let has_entries = !request.entries.is_empty();
-        let quorum_age_ms = self.links.client.health.quorum_age_ms();
-        let (message, cut) = wire::append_request(
-            self.links.client.header(&self.target),
-            request,
-            self.limit.bytes(),
-            quorum_age_ms,
-        );
-        let sent_bytes = message.batches.iter().map(Bytes::len).sum();
-        let message = self.links.client.addressed(message, &self.target);
+        let previous = request.prev_log_id;
+        let last = request.last_log_id();
 
-        let mut stub = self
-            .links
-            .client
-            .stub(&self.target, ConnectionPurpose::Log)
-            .map_err(|status| self.failed("Append", &status))?;
-        // Time out before openraft does, so that the link can shrink its messages.
+        // A quorum that answers during the wait does not confirm the request's commit index.
+        let quorum_age_ms = client.health.quorum_age_ms();
+        let queued_at = Instant::now();
+        let mut limit = self.lane.limit.lock().await;
+        let quorum_age_ms = quorum_age_ms.map(|age_ms| age_ms + millis(queued_at.elapsed()));
+
+        let header = client.header(&self.target);
+        let (message, cut) = wire::append_request(header, request, limit.bytes(), quorum_age_ms);
+        let sent_bytes = message.batches.iter().map(Bytes::len).sum();
+        let message = client.addressed(message, &self.target);
+
+        let mut stub = client.stub(&self.target, ConnectionPurpose::Log)?;
         let interval = option.hard_ttl() * 9 / 10;
         let sent_at = Instant::now();
         let sent = within(interval + FSYNC_ALLOWANCE, stub.append_entries(message)).await;
-        let reply = match sent {
-            Ok(reply) => reply,
-            Err(status) => {
-                if has_entries && status.code() == Code::DeadlineExceeded {
-                    self.limit = MessageLimit::default();
-                }
-                return Err(self.failed("Append", &status));
+        let reply = sent.inspect_err(|status| {
+            if has_entries && status.code() == Code::DeadlineExceeded {
+                *limit = MessageLimit::default();
             }
-        };
+        })?;
 
-        self.links
-            .client
-            .record_writes(self.target.directory, reply.writes);
-        let response =
-            wire::decode(&reply.payload).map_err(|status| self.failed("Append", &status))?;
+        client.record_writes(self.target.directory, reply.writes);
+        let response: AppendEntriesResponse = wire::decode(&reply.payload)?;
 
         // The receiver's processing time does not count, because a slow disk needs large messages.
         let handling = Duration::from_millis(reply.handling_ms);
         let travel = sent_at.elapsed().saturating_sub(handling);
-        self.limit.record(sent_bytes, travel, interval);
+        limit.record(sent_bytes, travel, interval);
 
         // If entries were left out, openraft must learn where the message ended.
-        Ok(match (response, cut) {
-            (AppendEntriesResponse::Success, Some(cut)) => {
-                AppendEntriesResponse::PartialSuccess(Some(cut))
+        response.into_result(previous, cut.or(last))
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for RaftMemberLink {
+    type SnapshotData = Snapshot;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
+        if request.entries.is_empty() {
+            // Entries serve as a heartbeat. One between them would cost a far member a round trip.
+            if self.lane.has_entries.load(Ordering::Relaxed) {
+                return Err(NetworkError::from_string("entries are on their way").into());
             }
-            (response, _) => response,
-        })
+            let sent = self.send_append(request, option).await;
+            return sent.map_err(|status| self.failed("Append", &status));
+        }
+
+        // Never twice in a row, because no purge may be pending, as after a restart.
+        self.yielded_to_purge = !self.yielded_to_purge && self.holds_purge_back(&request);
+        if self.yielded_to_purge {
+            return Err(NetworkError::from_string("the entries are to be purged").into());
+        }
+
+        self.lane.has_entries.store(true, Ordering::Relaxed);
+        let sent = self.send_append(request, option).await;
+        self.lane.has_entries.store(false, Ordering::Relaxed);
+        sent.map_err(|status| self.failed("Append", &status))
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, RpcError> {
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let request = wire::VoteRequest::new(request.vote, request.last_log_id);
         let voted = async {
             let (mut stub, call) = self
                 .links
@@ -170,12 +234,12 @@ impl RaftNetwork<TypeConfig> for RaftMemberLink {
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<NodeId>,
-        snapshot: Snapshot<TypeConfig>,
+        vote: Vote,
+        snapshot: OpenraftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
-        let sent = self.send_snapshot(vote, snapshot);
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let sent = self.send_snapshot(vote, snapshot.snapshot);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = sent => sent.map_err(|status| {
@@ -186,9 +250,9 @@ impl RaftNetwork<TypeConfig> for RaftMemberLink {
         }
     }
 
-    fn backoff(&self) -> Backoff {
+    fn backoff(&self) -> Option<Backoff> {
         let halves = (1..).map(|failures| RETRY.longest(failures) / 2);
-        Backoff::new(halves.map(|half| half + jitter(half)))
+        Some(Backoff::new(halves.map(|half| half + jitter(half))))
     }
 }
 
@@ -200,9 +264,9 @@ impl RaftMemberLink {
     /// detect a dead receiver.
     async fn send_snapshot(
         &self,
-        vote: Vote<NodeId>,
-        snapshot: Snapshot<TypeConfig>,
-    ) -> Result<SnapshotResponse<NodeId>, Status> {
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
         let meta = snapshot.meta;
         let image = snapshot.snapshot;
         tracing::info!(target_node = self.target.id, snapshot = %meta.snapshot_id, "sending a snapshot");

@@ -1,18 +1,21 @@
 //! Encodes and decodes messages between nodes.
 //!
-//! Batches are sent in their log encoding. Everything else is openraft's types in postcard, which
-//! is why every message carries a version.
+//! Batches are sent in their log encoding. Everything else is in postcard, which writes no names, so
+//! every message carries a version. openraft's types are sent as they are where they have the layout
+//! of that version, and this module defines the others.
 
 use bytes::Bytes;
-use openraft::raft::AppendEntriesRequest;
-use openraft::{Entry, EntryPayload, LogId, Membership, SnapshotMeta, Vote};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use proto_api::v1;
 use proto_model::Revision;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::types::{ClusterId, NodeId, Proposal, RaftNode, TypeConfig, entry_weight, next_index};
+use crate::types::{
+    ClusterId, Entry, EntryPayload, LogId, Membership, Proposal, SnapshotMeta, TypeConfig, Vote,
+    entry_weight, next_index,
+};
 
 /// The version of all postcard payloads. Nodes of different versions refuse each other.
 pub(crate) const VERSION: u32 = 3;
@@ -26,22 +29,22 @@ pub(crate) const APPEND_BYTES: usize = 4 << 20;
 /// An append request without its batches.
 #[derive(Debug, Serialize, Deserialize)]
 struct AppendHead {
-    vote: Vote<NodeId>,
-    prev_log_id: Option<LogId<NodeId>>,
-    leader_commit: Option<LogId<NodeId>>,
+    vote: Vote,
+    prev_log_id: Option<LogId>,
+    leader_commit: Option<LogId>,
     entries: Vec<EntryHead>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct EntryHead {
-    log_id: LogId<NodeId>,
+    log_id: LogId,
     kind: EntryKind,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 enum EntryKind {
     Blank,
-    Membership(Membership<NodeId, RaftNode>),
+    Membership(Membership),
     Begin {
         cluster: ClusterId,
         revision: Revision,
@@ -50,11 +53,66 @@ enum EntryKind {
     Batches(u32),
 }
 
+/// The answer to an append request. It does not repeat the log ids of the request.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendEntriesResponse {
+    Success,
+    /// The entries up to this one were accepted. No release sends this.
+    PartialSuccess(Option<LogId>),
+    /// The receiver lacks the entry before the request's.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendEntriesResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl AppendEntriesResponse {
+    /// What this answer says of a message with the entries after `previous`, up to `last`.
+    pub(crate) fn into_result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Result<AppendResult<TypeConfig>, Status> {
+        match (self, previous) {
+            (Self::Success, _) => Ok(Ok(last)),
+            (Self::PartialSuccess(accepted), _) if (previous..=last).contains(&accepted) => {
+                Ok(Ok(accepted))
+            }
+            (Self::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (Self::PartialSuccess(_) | Self::Conflict, _) => Err(Status::invalid_argument(
+                "the answer does not fit the request",
+            )),
+        }
+    }
+}
+
+/// openraft's request, without its field for leadership transfers.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+}
+
+impl VoteRequest {
+    pub(crate) fn new(vote: Vote, last_log_id: Option<LogId>) -> Self {
+        Self { vote, last_log_id }
+    }
+}
+
 /// The first message of a snapshot; the pieces follow.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
-    pub(crate) vote: Vote<NodeId>,
-    pub(crate) meta: SnapshotMeta<NodeId, RaftNode>,
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) revision: Revision,
 }
@@ -66,7 +124,7 @@ pub(crate) fn append_request(
     request: AppendEntriesRequest<TypeConfig>,
     bytes: usize,
     quorum_age_ms: Option<u64>,
-) -> (v1::RaftAppendRequest, Option<LogId<NodeId>>) {
+) -> (v1::RaftAppendRequest, Option<LogId>) {
     let mut entries = Vec::with_capacity(request.entries.len());
     let mut batches = Vec::new();
     let mut size = 0;
@@ -131,7 +189,7 @@ pub(crate) fn append_entries(
         ));
     }
 
-    // A deposed leader's replication task may read on in a log that its successor has rewritten.
+    // A deposed leader of 0.5.0 or older may read on in a log that its successor has rewritten.
     let ids = head.entries.iter().map(|entry| entry.log_id);
     let leaders = head
         .prev_log_id
@@ -189,22 +247,23 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
+    use crate::types::LeaderId;
+    use openraft::vote::RaftLeaderId;
 
     use super::*;
 
-    fn log_id(index: u64) -> LogId<NodeId> {
-        LogId::new(CommittedLeaderId::new(3, 1), index)
+    fn log_id(index: u64) -> LogId {
+        LogId::new(LeaderId::new(3, 1), index)
     }
 
-    fn entry(index: u64, payload: EntryPayload<TypeConfig>) -> Entry<TypeConfig> {
+    fn entry(index: u64, payload: EntryPayload) -> Entry {
         Entry {
             log_id: log_id(index),
             payload,
         }
     }
 
-    fn batches(sizes: &[usize]) -> EntryPayload<TypeConfig> {
+    fn batches(sizes: &[usize]) -> EntryPayload {
         let batches = sizes.iter().map(|size| Bytes::from(vec![7; *size]));
         EntryPayload::Normal(Proposal::Batches(batches.collect()))
     }
@@ -228,7 +287,7 @@ mod tests {
         }
     }
 
-    fn there_and_back(bytes: usize) -> (Vec<Entry<TypeConfig>>, Option<LogId<NodeId>>) {
+    fn there_and_back(bytes: usize) -> (Vec<Entry>, Option<LogId>) {
         let header = v1::RaftHeader::default();
         let (message, cut) = append_request(header, request(), bytes, Some(1));
         let read = append_entries(&message.payload, message.batches).expect("read");
@@ -280,8 +339,7 @@ mod tests {
             ([(2, 3), (3, 2), (3, 2)], false),
             ([(3, 1), (2, 3), (2, 3)], false),
         ] {
-            let [previous, first, second] =
-                leaders.map(|(term, node)| CommittedLeaderId::new(term, node));
+            let [previous, first, second] = leaders.map(|(term, node)| LeaderId::new(term, node));
             let mut request = request();
             request.prev_log_id = Some(LogId::new(previous, 4));
             request.entries.truncate(2);
@@ -291,6 +349,27 @@ mod tests {
             let (message, _) = append_request(v1::RaftHeader::default(), request, 1 << 20, None);
             let read = append_entries(&message.payload, message.batches);
             assert_eq!(read.is_ok(), is_accepted, "{leaders:?}");
+        }
+    }
+
+    #[test]
+    fn append_response_acknowledges_only_entries_that_were_sent() {
+        use AppendEntriesResponse::{Conflict, PartialSuccess, Success};
+        let id = |index| Some(log_id(index));
+        let conflict = AppendError::Conflict {
+            log_id: log_id(4),
+            hint: None,
+        };
+
+        for (response, previous, expected) in [
+            (Success, id(4), Some(Ok(id(8)))),
+            (PartialSuccess(id(6)), id(4), Some(Ok(id(6)))),
+            (PartialSuccess(id(3)), id(4), None),
+            (PartialSuccess(id(9)), id(4), None),
+            (Conflict, id(4), Some(Err(conflict))),
+            (Conflict, None, None),
+        ] {
+            assert_eq!(response.into_result(previous, id(8)).ok(), expected);
         }
     }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteRequest};
-use openraft::{LogId, Snapshot, Vote};
+use openraft::raft::{AppendError, SnapshotResponse, VoteRequest};
+use openraft::rt::WatchReceiver;
 use parking_lot::Mutex;
 use proto_api::v1::store_raft_server::StoreRaft;
 use proto_api::v1::{
@@ -24,12 +24,15 @@ use crate::cluster::RaftCluster;
 use crate::health::millis;
 use crate::leadership::elections::{reply_to_pre_vote, take_over};
 use crate::leadership::keep_alive::reply_to_keep_alive;
+use crate::leadership::transfer::transferring_vote;
 use crate::node::Node;
 use crate::rpc::client::{older_directory, other_directory};
 use crate::rpc::network::{receive_state, send_state};
-use crate::rpc::wire::{self, SnapshotHead};
+use crate::rpc::wire::{self, AppendEntriesResponse, SnapshotHead};
 use crate::runtime;
-use crate::types::{ClusterId, DirectoryId, NodeId, SnapshotImage};
+use crate::types::{
+    ClusterId, DirectoryId, LogId, NodeId, Snapshot, SnapshotImage, TypeConfig, Vote,
+};
 
 /// How far a vote's term may be ahead of the last known one. That many elections take days.
 const TERMS_MAX: u64 = 1_000_000;
@@ -116,13 +119,19 @@ impl RaftService {
 
     /// Refuses a vote that is not the sender's own, and terms that no Raft cluster reaches by
     /// elections: no later vote could exceed such a term.
-    fn check_vote(&self, from: NodeId, vote: &Vote<NodeId>) -> Result<(), Status> {
+    fn check_vote(&self, from: NodeId, vote: &Vote) -> Result<(), Status> {
         let leader = vote.leader_id();
-        if leader.voted_for() != Some(from) {
+        if leader.node_id != from {
             return Err(Status::invalid_argument("the vote is not the sender's"));
         }
 
-        let known = self.node.cluster.raft.server_metrics().borrow().vote;
+        let known = self
+            .node
+            .cluster
+            .raft
+            .server_metrics()
+            .borrow_watched()
+            .vote;
         let term = known.leader_id().term;
         if leader.term > term.saturating_add(TERMS_MAX) {
             return Err(Status::invalid_argument(format!(
@@ -133,7 +142,7 @@ impl RaftService {
         Ok(())
     }
 
-    fn check_leader(&self, from: NodeId, vote: &Vote<NodeId>) -> Result<(), Status> {
+    fn check_leader(&self, from: NodeId, vote: &Vote) -> Result<(), Status> {
         if !vote.is_committed() {
             return Err(Status::invalid_argument("the sender does not lead"));
         }
@@ -176,7 +185,7 @@ fn version_checked(header: Option<&RaftHeader>) -> Result<&RaftHeader, Status> {
 
 /// Refuses to tell a leader of a higher vote with its own id. That vote is of the node that
 /// replaced the leader, and openraft would go on to lead with it.
-fn check_not_replaced(sent: &Vote<NodeId>, answered: &Vote<NodeId>) -> Result<(), Status> {
+fn check_not_replaced(sent: &Vote, answered: &Vote) -> Result<(), Status> {
     let id = sent.leader_id().node_id;
     if answered > sent && answered.leader_id().node_id == id {
         return Err(Status::failed_precondition(format!(
@@ -203,7 +212,7 @@ impl StoreRaft for RaftService {
         let request = wire::append_entries(&message.payload, message.batches)?;
         self.check_leader(header.from, &request.vote)?;
 
-        // After a restart, openraft 0.9 resumes leading in its last term. A leader with a
+        // After a restart, a node of 0.5.0 or older resumes leading in its last term. A leader with a
         // rolled-back directory would reuse log ids for other entries, so it is refused. This node
         // then hears no leader and asks for a pre-vote, which ends that leader.
         let client = &self.node.cluster.client;
@@ -220,7 +229,7 @@ impl StoreRaft for RaftService {
         let response = self.node.cluster.raft.append_entries(request).await;
         let response = response.map_err(stopped)?;
 
-        if let AppendEntriesResponse::HigherVote(higher) = &response {
+        if let Err(AppendError::HigherVote(higher)) = &response {
             check_not_replaced(&vote, higher)?;
         } else {
             health.hear_leader(quorum_age);
@@ -228,13 +237,13 @@ impl StoreRaft for RaftService {
             health.set_removed(false);
         }
         if let Some((index, confirmed_at)) = confirmed
-            && response.is_success()
+            && response.is_ok()
         {
             let age = confirmed_at.elapsed();
             self.node.machine.confirm_committed(Some(index), age);
         }
 
-        let mut reply = self.reply(&response);
+        let mut reply = self.reply(&AppendEntriesResponse::from(response));
         reply.get_mut().handling_ms = millis(arrived_at.elapsed());
         Ok(reply)
     }
@@ -242,7 +251,7 @@ impl StoreRaft for RaftService {
     async fn keep_alive(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         let header = self.check(call.header.as_ref())?;
-        let vote: Vote<NodeId> = wire::decode(&call.payload)?;
+        let vote: Vote = wire::decode(&call.payload)?;
         self.check_vote(header.from, &vote)?;
 
         // The count is not recorded, or a large append that this call overtakes would be refused.
@@ -262,7 +271,7 @@ impl StoreRaft for RaftService {
     async fn canvass(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         self.check(call.header.as_ref())?;
-        let last: Option<LogId<NodeId>> = wire::decode(&call.payload)?;
+        let last: Option<LogId> = wire::decode(&call.payload)?;
         let answer = reply_to_pre_vote(&self.node.cluster, last);
         Ok(self.reply(&answer))
     }
@@ -270,12 +279,17 @@ impl StoreRaft for RaftService {
     async fn vote(&self, request: Request<RaftCall>) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         let from = self.check(call.header.as_ref())?.from;
-        let request: VoteRequest<NodeId> = wire::decode(&call.payload)?;
+        let request: wire::VoteRequest = wire::decode(&call.payload)?;
         if request.vote.is_committed() {
             return Err(Status::invalid_argument("who leads asks for no vote"));
         }
         self.check_vote(from, &request.vote)?;
 
+        let request = VoteRequest {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            leadership_transfer_from: transferring_vote(&self.node.cluster),
+        };
         let response = self.node.cluster.raft.vote(request).await;
         Ok(self.reply(&response.map_err(stopped)?))
     }
@@ -290,6 +304,14 @@ impl StoreRaft for RaftService {
         let from = self.check(first.header.as_ref())?.from;
         let head: SnapshotHead = wire::decode(&first.payload)?;
         self.check_leader(from, &head.vote)?;
+
+        // A deposed leader's current state may have its successor's entries. openraft would panic.
+        let last = head.meta.last_log_id;
+        if last.is_some_and(|last| last.leader_id > head.vote.leader_id) {
+            return Err(Status::invalid_argument(
+                "the snapshot is not from the log of this vote's leader",
+            ));
+        }
 
         let vote = head.vote;
         let response = Box::pin(self.receive_snapshot(head, pieces)).await?;
@@ -319,7 +341,7 @@ impl StoreRaft for RaftService {
     ) -> Result<Response<RaftReply>, Status> {
         let call = request.into_inner();
         let from = self.check(call.header.as_ref())?.from;
-        let last: Option<LogId<NodeId>> = wire::decode(&call.payload)?;
+        let last: Option<LogId> = wire::decode(&call.payload)?;
         take_over(&self.node.cluster, from, last).await?;
         Ok(self.reply(&()))
     }
@@ -383,9 +405,9 @@ impl RaftService {
         &self,
         head: SnapshotHead,
         pieces: Streaming<RaftSnapshotPiece>,
-    ) -> Result<SnapshotResponse<NodeId>, Status> {
+    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
         let RaftCluster { raft, health, .. } = &self.node.cluster;
-        let vote = raft.server_metrics().borrow().vote;
+        let vote = raft.server_metrics().borrow_watched().vote;
         if vote > head.vote {
             // The sender no longer leads.
             return Ok(SnapshotResponse::new(vote));
@@ -410,7 +432,7 @@ impl RaftService {
                 state,
             }),
         };
-        let installed = raft.install_full_snapshot(head.vote, snapshot).await;
+        let installed = raft.install_full_snapshot(head.vote, snapshot.into()).await;
         let response = installed.map_err(stopped)?;
 
         health.hear_leader(None);

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use openraft::rt::WatchReceiver;
 use proto_model::Revision;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -51,7 +52,13 @@ impl Checks {
     }
 
     fn count_purge(&mut self, index: usize, store: &RaftStore) {
-        let purged = store.node.cluster.raft.data_metrics().borrow().purged;
+        let purged = store
+            .node
+            .cluster
+            .raft
+            .data_metrics()
+            .borrow_watched()
+            .purged;
         let Some(last) = purged else {
             return;
         };

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::finding::with_causes;
-use openraft::StoredMembership;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -22,12 +21,12 @@ use super::writer::{Writer, write};
 use crate::rpc::client::other_directory;
 use crate::settings::RaftSettings;
 use crate::store::RaftStore;
-use crate::types::{DirectoryId, NodeId, RaftNode};
+use crate::types::{DirectoryId, NodeId, StoredMembership};
 
 /// The interval of the supervisor and of the checks.
 const TICK: Duration = Duration::from_millis(250);
 
-pub(super) type Members = StoredMembership<NodeId, RaftNode>;
+pub(super) type Members = StoredMembership;
 
 pub(super) struct Fleet {
     /// Draws the schedule.

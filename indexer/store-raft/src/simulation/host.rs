@@ -9,6 +9,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use common_server::tls::TlsClient;
+pub(crate) use openraft_rt_tokio::TokioRuntime as RaftRuntime;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -28,6 +28,15 @@ pub(super) struct Network {
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// The share of messages that are lost. As many again are late, so that others overtake them.
     pub(super) loss: f64,
+    /// By machine, a token of which each unanswered append to it holds a clone.
+    open_appends: BTreeMap<usize, Arc<()>>,
+}
+
+impl Network {
+    pub(super) fn open_appends(&self, machine: usize) -> usize {
+        let token = self.open_appends.get(&machine);
+        token.map_or(0, |token| Arc::strong_count(token) - 1)
+    }
 }
 
 /// Cuts each direction of each link between `machines` machines with the probability `share`.
@@ -84,6 +93,13 @@ impl Channel {
         };
 
         let machines = caller.map(|caller| (caller.machine, receiver.machine));
+        let is_append = request.uri().path().ends_with("/AppendEntries");
+        let _open = is_append.then(|| {
+            let world = world();
+            let mut network = world.network.lock();
+            Arc::clone(network.open_appends.entry(receiver.machine).or_default())
+        });
+
         travel(machines).await?;
         if request.uri().path().ends_with("/InstallSnapshot") {
             world().count("snapshot sent");

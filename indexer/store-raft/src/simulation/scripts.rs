@@ -6,6 +6,7 @@ mod partitions;
 mod slow_disks;
 mod two_stores;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto_model::{Command, Trust};
@@ -201,9 +202,9 @@ fn status_shows_joint_consensus_until_the_leader_completes_it() {
         let admin = first_leads(fleet).await;
 
         // The command's first step is in the leader's log when its caller and its majority go.
-        let raft = node(fleet, 1).expect("it runs").node.cluster.raft.clone();
+        let leader = Arc::clone(&node(fleet, 1).expect("it runs").node);
         world().network.lock().cuts = [(machine(1), machine(3))].into();
-        let change = raft.change_membership([1, 3], false);
+        let change = leader.membership.change_voters([1, 3].into());
         let change = tokio::time::timeout(Duration::from_millis(300), Box::pin(change));
         assert!(change.await.is_err(), "committed without node 3");
 

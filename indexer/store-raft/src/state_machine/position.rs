@@ -1,7 +1,6 @@
 //! A position in the log, with the members there and the ids of removed nodes.
 //!
-//! The removed ids follow from the memberships in the log. A snapshot keeps them in its id, which
-//! is free text to openraft:
+//! The removed ids follow from the memberships in the log. A snapshot keeps them in its id:
 //!
 //! ```text
 //!  NODE-INDEX-REVISION[-removed-ID.ID...][-recovered-from-ORIGIN]
@@ -9,11 +8,10 @@
 
 use std::collections::BTreeSet;
 
-use openraft::{LogId, SnapshotMeta, StoredMembership};
 use proto_model::Revision;
 
 use crate::disk::RECOVERED_FROM;
-use crate::types::{DirectoryId, NodeId, RaftNode};
+use crate::types::{DirectoryId, LogId, NodeId, SnapshotMeta, StoredMembership};
 
 const REMOVED: &str = "-removed-";
 
@@ -22,14 +20,14 @@ const REMOVED_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AppliedPosition {
-    pub(crate) applied: Option<LogId<NodeId>>,
-    pub(crate) membership: StoredMembership<NodeId, RaftNode>,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: StoredMembership,
     /// Ids that left the membership, except in the course of a replacement.
     pub(crate) removed: BTreeSet<NodeId>,
 }
 
 impl AppliedPosition {
-    pub(crate) fn change_members(&mut self, members: StoredMembership<NodeId, RaftNode>) {
+    pub(crate) fn change_members(&mut self, members: StoredMembership) {
         for (id, node) in self.membership.nodes() {
             let has_left = members.membership().get_node(id).is_none();
             if has_left && node.directory != DirectoryId::REPLACED {
@@ -66,8 +64,8 @@ impl AppliedPosition {
     }
 }
 
-impl From<SnapshotMeta<NodeId, RaftNode>> for AppliedPosition {
-    fn from(meta: SnapshotMeta<NodeId, RaftNode>) -> Self {
+impl From<SnapshotMeta> for AppliedPosition {
+    fn from(meta: SnapshotMeta) -> Self {
         let (_, rest) = meta.snapshot_id.split_once(REMOVED).unwrap_or_default();
         let ids = rest.split('-').next().unwrap_or_default().split('.');
         Self {

@@ -18,6 +18,8 @@ use futures::future::join_all;
 use indexer_store::{
     AgreementFindings, ConfigurationOffer, Position, configuring, negotiate, report_divergence,
 };
+use openraft::metrics::RaftServerMetrics;
+use openraft::rt::WatchReceiver;
 use proto_api::v1::StoreNode;
 use proto_model::{HistoryId, Revision, Rules};
 use tokio::time::{sleep, timeout};
@@ -26,6 +28,7 @@ use crate::cluster::Reports;
 use crate::node::Node;
 use crate::rpc::client::Member;
 use crate::tasks::repair::repair;
+use crate::types::TypeConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -50,7 +53,7 @@ pub(crate) async fn agree(node: Arc<Node>) {
 
     let findings = AgreementFindings::new(cluster.settings.state.offer());
     loop {
-        changes.mark_unchanged();
+        let seen = without_contact(&changes.borrow_watched());
         watched.set_capacity((cluster.settings.state.read_capacity)());
         let current = watched.configuration();
         if cluster.leads() || current.is_none() {
@@ -80,9 +83,18 @@ pub(crate) async fn agree(node: Arc<Node>) {
             findings.report(watched.configuration());
         }
 
-        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+        let changed = changes.wait_until(|metrics| without_contact(metrics) != seen);
+        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changed).await {
             return;
         }
+    }
+}
+
+/// The metrics without the time of the leader's last message, which every heartbeat changes.
+fn without_contact(metrics: &RaftServerMetrics<TypeConfig>) -> RaftServerMetrics<TypeConfig> {
+    RaftServerMetrics {
+        last_leader_contact: None,
+        ..metrics.clone()
     }
 }
 

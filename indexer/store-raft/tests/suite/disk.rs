@@ -12,7 +12,7 @@ mod interrupted;
 mod kill;
 mod kill_midway;
 mod machine;
-mod make;
+pub(crate) mod make;
 #[cfg(target_os = "linux")]
 mod memory;
 mod restart;

@@ -132,7 +132,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
         folder: "indexer/store-raft/src",
         modules: &[
             "runtime",
-            "timeouts",
             "types",
             "disk",
             "settings",
@@ -752,7 +751,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         "prometheus-client" => &["common-server", "simulator"],
         "x509-parser" => &["common-server"],
         "rcgen" => &["common-server", "router-ext-proc"],
-        "openraft" | "sled" => &["indexer-store-raft"],
+        "openraft" | "openraft-rt-tokio" | "sled" => &["indexer-store-raft"],
         "redis" => &["indexer-store-redis"],
         "kube" | "k8s-openapi" => &["router-discovery"],
         _ => return None,

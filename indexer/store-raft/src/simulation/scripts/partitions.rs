@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{append, expect, first_leads, machine, node, play, ready};
+use super::{admin, append, expect, first_leads, machine, node, play, ready, restart};
 use crate::simulation::host::world;
 use crate::simulation::liveness::expect_appends;
 use crate::store::RaftStore;
@@ -59,6 +59,36 @@ fn a_leader_that_resigned_does_not_unseat_its_successor() {
 
         let (leader, store) = fleet.leader().expect("a leader");
         assert_eq!((leader, store.status().term), (successor, term));
+        Ok(())
+    });
+}
+
+#[test]
+fn restarted_leader_does_not_unseat_its_successor() {
+    play(3, true, async |fleet| {
+        // Of two votes in one term, that of the higher node id wins.
+        admin(fleet, 3).transfer(Some(3)).await.expect("it leads");
+        fleet.kill(machine(3), None);
+        append(fleet, 2).await?;
+        let (successor, store) = fleet.leader().expect("a leader");
+        let term = store.status().term;
+
+        restart(fleet, 3).await?;
+        ready(fleet, 3).await?;
+
+        let (leader, store) = fleet.leader().expect("a leader");
+        assert_eq!((leader, store.status().term), (successor, term));
+        Ok(())
+    });
+}
+
+#[test]
+fn restarted_only_voter_leads_without_an_election_timeout() {
+    play(1, false, async |fleet| {
+        restart(fleet, 1).await?;
+
+        let limit = fleet.settings.tuning.election_timeout_min / 2;
+        assert!(fleet.wait(limit, |fleet| fleet.leader().is_some()).await?);
         Ok(())
     });
 }

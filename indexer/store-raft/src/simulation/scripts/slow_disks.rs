@@ -96,6 +96,38 @@ fn appends_of_busy_callers_wait_for_one_commit_on_slow_disks() {
 }
 
 #[test]
+fn heartbeats_do_not_overtake_entries_to_a_slow_follower() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        fleet.pass(SECOND).await?;
+        slow_disk(3, SECOND);
+        fleet.writer.lock().limit += 8;
+
+        let overlaps = |_: &Fleet| world().network.lock().open_appends(machine(3)) > 1;
+        assert!(!fleet.wait(SECOND * 3, overlaps).await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn log_is_purged_while_a_follower_is_slower_than_the_writer() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        slow_disk(3, SECOND / 2);
+        append(fleet, 200).await?;
+
+        let leader = Arc::clone(fleet.leader().expect("a leader").1);
+        let applied = leader.status().applied.expect("it has applied entries");
+        leader.node.machine.request_snapshot();
+
+        let kept = fleet.settings.log_keep_entries;
+        let is_purged = |_: &Fleet| leader.status().purged >= Some(applied - kept);
+        assert!(fleet.wait(SECOND * 3, is_purged).await?);
+        Ok(())
+    });
+}
+
+#[test]
 fn killed_leader_is_replaced_by_one_election_on_slow_disks() {
     for nodes in [3, 5] {
         play(nodes, true, async |fleet| {

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indexer_store_raft::disk::{DiskSettings, NodeDisk, OpenError};
+use indexer_store_raft::types::Vote;
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use openraft::{RaftLogReader, Vote};
 use proto_model::Rules;
 
 use crate::disk::make::{NODE, append, entry, id, length, open};

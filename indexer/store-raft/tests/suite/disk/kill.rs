@@ -4,8 +4,9 @@ use std::io::Write;
 use std::path::Path;
 
 use indexer_store_raft::disk::NodeDisk;
+use indexer_store_raft::types::Vote;
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use openraft::{RaftLogReader, Vote};
 use proto_model::Rules;
 
 use crate::disk::child::Process;
@@ -44,8 +45,11 @@ async fn killed_process() {
             5 if log_status.last > log_status.purged + 4 => {
                 log_status.last -= 3;
                 say("lowering", log_status);
-                let from = id(log_status.term, log_status.last + 1);
-                disk.clone().truncate(from).await.expect("truncated");
+                let last = id(log_status.term, log_status.last);
+                disk.clone()
+                    .truncate_after(Some(last))
+                    .await
+                    .expect("truncated");
             }
             7 if log_status.last > log_status.purged + 60 => {
                 let upto = log_status.last - 20;

@@ -1,19 +1,23 @@
 //! A state machine that counts, with its snapshots on the disk under test.
 
+use std::io;
+
+use futures::{Stream, TryStreamExt};
 use indexer_state::{State, StateLimits};
 use indexer_store_raft::disk::NodeDisk;
-use indexer_store_raft::types::{EntryApplyResult, NodeId, RaftNode, SnapshotImage, TypeConfig};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StorageIOError, StoredMembership,
+use indexer_store_raft::types::{
+    EntryApplyResult, EntryPayload, LogId, OpenraftSnapshot, Snapshot, SnapshotImage, SnapshotMeta,
+    StoredMembership, TypeConfig,
 };
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::SnapshotMetaOf;
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 use proto_model::Revision;
 
 pub(crate) struct CountingMachine {
     disk: NodeDisk,
-    applied: Option<LogId<NodeId>>,
-    membership: StoredMembership<NodeId, RaftNode>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
     revision: u64,
 }
 
@@ -35,41 +39,35 @@ impl CountingMachine {
         })
     }
 
-    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
-    async fn save(&self, snapshot: Snapshot<TypeConfig>) -> Result<(), StorageError<NodeId>> {
-        let signature = snapshot.meta.signature();
+    async fn save(&self, snapshot: Snapshot) -> io::Result<()> {
         let saved = self.disk.save_snapshot(snapshot).await;
-        saved.map_err(|error| {
-            StorageIOError::write_snapshot(Some(signature), AnyError::new(&error)).into()
-        })
+        saved.map_err(io::Error::other)
     }
 }
 
 impl RaftStateMachine<TypeConfig> for CountingMachine {
+    type SnapshotData = Snapshot;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, RaftNode>), StorageError<NodeId>>
-    {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplyResult>, StorageError<NodeId>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut results = Vec::new();
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
             self.revision += 1;
             if let EntryPayload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
-            results.push(EntryApplyResult::default());
+            if let Some(responder) = responder {
+                responder.send(EntryApplyResult::default());
+            }
         }
-        Ok(results)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -81,34 +79,27 @@ impl RaftStateMachine<TypeConfig> for CountingMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<SnapshotImage>, StorageError<NodeId>> {
-        Ok(self.image())
-    }
-
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<NodeId, RaftNode>,
-        snapshot: Box<SnapshotImage>,
-    ) -> Result<(), StorageError<NodeId>> {
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: Snapshot,
+    ) -> io::Result<()> {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.revision = snapshot.revision.0;
-        let meta = meta.clone();
-        self.save(Snapshot { meta, snapshot }).await
+        self.revision = snapshot.snapshot.revision.0;
+        self.save(snapshot).await
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<NodeId>> {
-        let loaded = self.disk.load_snapshot();
-        Ok(loaded.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?)
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<OpenraftSnapshot>> {
+        let loaded = self.disk.load_snapshot().map_err(io::Error::other)?;
+        Ok(loaded.map(Into::into))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for CountingMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<NodeId>> {
+    type SnapshotData = Snapshot;
+
+    async fn build_snapshot(&mut self) -> io::Result<OpenraftSnapshot> {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
@@ -119,6 +110,6 @@ impl RaftSnapshotBuilder<TypeConfig> for CountingMachine {
             snapshot: self.image(),
         };
         self.save(snapshot.clone()).await?;
-        Ok(snapshot)
+        Ok(snapshot.into())
     }
 }

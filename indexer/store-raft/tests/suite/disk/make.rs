@@ -4,9 +4,12 @@ use std::path::Path;
 
 use bytes::Bytes;
 use indexer_store_raft::disk::{DiskSettings, NodeDisk};
-use indexer_store_raft::types::{NodeId, Proposal, TypeConfig};
+use indexer_store_raft::types::{
+    Entry, EntryPayload, LeaderId, LogId, NodeId, Proposal, TypeConfig,
+};
+use openraft::StorageError;
 use openraft::storage::RaftLogStorageExt;
-use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, StorageError};
+use openraft::vote::RaftLeaderId;
 
 pub(crate) const NODE: NodeId = 3;
 
@@ -14,12 +17,12 @@ pub(crate) fn open(directory: &Path) -> NodeDisk {
     NodeDisk::open(directory, DiskSettings::default(), NODE).expect("the disk opens")
 }
 
-pub(crate) fn id(term: u64, index: u64) -> LogId<NodeId> {
-    LogId::new(CommittedLeaderId::new(term, 1), index)
+pub(crate) fn id(term: u64, index: u64) -> LogId {
+    LogId::new(LeaderId::new(term, 1), index)
 }
 
 /// An entry whose content is known from its id, of about `length` bytes.
-pub(crate) fn entry(term: u64, index: u64, length: usize) -> Entry<TypeConfig> {
+pub(crate) fn entry(term: u64, index: u64, length: usize) -> Entry {
     let mut state = term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ index;
     let mut content = Vec::with_capacity(length + 8);
     while content.len() < length {
@@ -57,7 +60,7 @@ pub(crate) async fn append(
     disk: &NodeDisk,
     term: u64,
     range: std::ops::Range<u64>,
-) -> Result<(), StorageError<NodeId>> {
+) -> Result<(), StorageError<TypeConfig>> {
     let entries: Vec<_> = range
         .map(|index| entry(term, index, length(index)))
         .collect();

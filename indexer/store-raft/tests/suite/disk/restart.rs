@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use indexer_store_raft::disk::{DiskError, DiskSettings, NodeDisk, OpenError};
-use indexer_store_raft::types::ClusterId;
+use indexer_store_raft::types::{ClusterId, Entry, Vote};
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use openraft::{RaftLogReader, Vote};
 
 use crate::disk::make::{NODE, append, entry, id, length, open};
 use crate::disk::snapshot::{save, state};
 
 /// Everything in the log, read from the disk.
-async fn log_of(disk: &NodeDisk) -> Vec<openraft::Entry<indexer_store_raft::types::TypeConfig>> {
+async fn log_of(disk: &NodeDisk) -> Vec<Entry> {
     disk.clone()
         .try_get_log_entries(..)
         .await
@@ -32,7 +32,10 @@ async fn log_vote_and_commit_index_survive_restart() {
         .save_committed(Some(id(2, 70)))
         .await
         .expect("saved");
-    disk.clone().truncate(id(2, 90)).await.expect("truncated");
+    disk.clone()
+        .truncate_after(Some(id(2, 89)))
+        .await
+        .expect("truncated");
     append(&disk, 3, 90..95).await.expect("appended");
     drop(disk);
 

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use indexer_state::{State, StateLimits};
 use indexer_store_raft::disk::{DiskError, NodeDisk, OpenError};
-use indexer_store_raft::types::{ClusterId, NodeId, RaftNode, SnapshotImage};
+use indexer_store_raft::types::{
+    ClusterId, LogId, Snapshot, SnapshotImage, SnapshotMeta, StoredMembership,
+};
 use openraft::storage::RaftLogStorage;
-use openraft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use proto_model::*;
 
 use crate::disk::make::{append, id, open};
@@ -17,7 +18,7 @@ pub(crate) const BOTH_FORMS: [Rules; 2] = [Rules::SECOND, Rules::THIRD];
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
-pub(crate) fn meta(upto: LogId<NodeId>) -> SnapshotMeta<NodeId, RaftNode> {
+pub(crate) fn meta(upto: LogId) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: Some(upto),
         last_membership: StoredMembership::default(),
@@ -80,11 +81,7 @@ pub(crate) fn state_under(rules: Rules, blocks: u64) -> State {
     state
 }
 
-pub(crate) async fn save(
-    disk: &NodeDisk,
-    upto: LogId<NodeId>,
-    state: State,
-) -> Result<(), DiskError> {
+pub(crate) async fn save(disk: &NodeDisk, upto: LogId, state: State) -> Result<(), DiskError> {
     let snapshot = Box::new(SnapshotImage {
         cluster: Some(CLUSTER),
         revision: Revision(upto.index),
@@ -95,7 +92,7 @@ pub(crate) async fn save(
 }
 
 /// The blocks in the snapshot, and where it stands.
-pub(crate) fn loaded(disk: &NodeDisk) -> Option<(u64, SnapshotMeta<NodeId, RaftNode>)> {
+pub(crate) fn loaded(disk: &NodeDisk) -> Option<(u64, SnapshotMeta)> {
     let loaded = disk.load_snapshot().expect("it is whole");
     loaded.map(|loaded| {
         let (meta, image) = (loaded.meta, loaded.snapshot);
@@ -250,7 +247,6 @@ async fn appends_continue_while_snapshot_is_saved() {
     assert_eq!(loaded(&disk).map(|(blocks, _)| blocks), Some(60_000));
 }
 
-/// openraft asks for the purge before a leader's snapshot is written.
 #[tokio::test]
 async fn a_purge_waits_for_the_snapshot_that_covers_it() {
     let directory = tempfile::tempdir().expect("a directory");

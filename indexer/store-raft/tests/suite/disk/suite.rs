@@ -1,9 +1,9 @@
 //! openraft's suite for storages.
 
 use indexer_store_raft::disk::{DiskSettings, NodeDisk};
-use indexer_store_raft::types::{NodeId, TypeConfig};
+use indexer_store_raft::types::TypeConfig;
 use openraft::StorageError;
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use crate::disk::machine::CountingMachine;
@@ -13,7 +13,9 @@ struct Builder {
 }
 
 impl StoreBuilder<TypeConfig, NodeDisk, CountingMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, NodeDisk, CountingMachine), StorageError<NodeId>> {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, NodeDisk, CountingMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().expect("a directory");
         let options = DiskSettings {
             purge_waits: false,
@@ -25,22 +27,22 @@ impl StoreBuilder<TypeConfig, NodeDisk, CountingMachine, TempDir> for Builder {
     }
 }
 
-#[test]
-fn openraft_storage_suite_passes() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_storage_suite_passes() {
     let options = DiskSettings::default();
-    if let Err(error) = Suite::test_all(Builder { options }) {
+    if let Err(error) = Box::pin(Suite::test_all(Builder { options })).await {
         panic!("{error}");
     }
 }
 
 /// As above, with every read from disk.
-#[test]
-fn openraft_storage_suite_passes_without_log_cache() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_storage_suite_passes_without_log_cache() {
     let options = DiskSettings {
         tail_bytes: 0,
         ..DiskSettings::default()
     };
-    if let Err(error) = Suite::test_all(Builder { options }) {
+    if let Err(error) = Box::pin(Suite::test_all(Builder { options })).await {
         panic!("{error}");
     }
 }

@@ -1,13 +1,13 @@
 //! Calls from non-members.
 
 use indexer_store_raft::Role;
-use openraft::raft::VoteRequest;
-use openraft::{LogId, Vote};
+use indexer_store_raft::types::{LogId, SnapshotMeta, Vote};
 use proto_api::v1::store_raft_client::StoreRaftClient;
-use proto_api::v1::{RaftCall, RaftHeader};
+use proto_api::v1::{RaftCall, RaftHeader, RaftSnapshotPiece};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::disk::make::id;
 use crate::raft::batches::one;
 use crate::raft::support::{Cluster, TestNode};
 
@@ -39,8 +39,8 @@ fn call(cluster: Option<u64>, directory: u64, payload: Vec<u8>) -> Request<RaftC
 }
 
 fn vote(term: u64, node: u64) -> Vec<u8> {
-    let last: Option<LogId<u64>> = None;
-    postcard::to_vec(&VoteRequest::new(Vote::new(term, node), last)).expect("encoded")
+    let last: Option<LogId> = None;
+    postcard::to_vec(&(Vote::new(term, node), last)).expect("encoded")
 }
 
 fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
@@ -92,4 +92,25 @@ async fn forged_raft_calls_with_directory_id_do_not_unseat_leader() {
     cluster.append(&one(1, 0)).await;
     let status = cluster.node(1).store.status();
     assert_eq!((status.role, status.term), (Role::Leader, term));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_with_entries_of_a_later_leader_than_its_sender_is_refused() {
+    let (cluster, directory) = Cluster::of_one_seen_fresh().await;
+    let term = cluster.node(1).store.status().term;
+    let mut client = client(cluster.node(1)).await;
+
+    let meta = SnapshotMeta {
+        last_log_id: Some(id(term + 2, 100)),
+        ..SnapshotMeta::default()
+    };
+    let head = (Vote::new_committed(term + 1, 99), meta, None::<u64>, 0_u64);
+    let head = postcard::to_vec(&head).expect("encoded");
+    let pieces = call(None, directory, head).map(|RaftCall { header, payload }| {
+        tokio_stream::once(RaftSnapshotPiece { header, payload })
+    });
+    let refusal = client.install_snapshot(pieces).await.expect_err("refused");
+
+    assert!(refusal.message().contains("not from the log"), "{refusal}");
+    cluster.append(&one(1, 0)).await;
 }
