@@ -8,6 +8,7 @@
 //!  checks     the invariants
 //!  fleet      machines, and the processes on them
 //!  host       replaces `host` and `runtime` with `network`, `disk` and the seed's random numbers
+//!  runtime    openraft's runtime, without Tokio's random choices
 //! ```
 //!
 //! Everything above sled and HTTP/2 is the product's code. All nodes share one clock, so clock skew
@@ -24,6 +25,7 @@ pub(crate) mod host;
 mod liveness;
 mod network;
 mod operator;
+mod runtime;
 mod schedule;
 mod scripts;
 mod writer;

@@ -9,7 +9,6 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use common_server::tls::TlsClient;
-pub(crate) use openraft_rt_tokio::TokioRuntime as RaftRuntime;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -23,6 +22,7 @@ use super::Counts;
 use super::disk::MountedVolume;
 pub(crate) use super::network::Channel;
 use super::network::Network;
+pub(crate) use super::runtime::RaftRuntime;
 use crate::disk::{DiskSettings, NodeDisk, OpenError};
 use crate::settings::RaftSettings;
 

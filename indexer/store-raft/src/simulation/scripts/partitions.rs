@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{admin, append, expect, first_leads, machine, node, play, ready, restart};
+use crate::simulation::disk::HANGS;
 use crate::simulation::host::world;
 use crate::simulation::liveness::expect_appends;
+use crate::simulation::schedule::calm;
 use crate::store::RaftStore;
 use crate::types::NodeId;
 
@@ -109,7 +111,7 @@ fn a_leader_with_a_bare_majority_stays() {
     });
 }
 
-/// Acknowledgements cease like this while the voters receive a long snapshot.
+/// Acknowledgements cease like this while the voters install a long snapshot.
 #[test]
 fn a_leader_stays_while_its_voters_answer_without_acknowledging() {
     play(3, true, async |fleet| {
@@ -121,12 +123,16 @@ fn a_leader_stays_while_its_voters_answer_without_acknowledging() {
         for follower in followers {
             follower.health.pause_appends();
         }
-        leader.raft.runtime_config().heartbeat(false);
+        world()
+            .fsyncs
+            .lock()
+            .extend([(machine(2), HANGS), (machine(3), HANGS)]);
+        fleet.writer.lock().limit += 1;
         fleet.pass(Duration::from_secs(10)).await?;
 
         assert!(leader.health.quorum_age_ms() > Some(5_000));
         assert!(leader.leads());
-        leader.raft.runtime_config().heartbeat(true);
+        calm();
         Ok(())
     });
 }
