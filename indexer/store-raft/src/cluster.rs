@@ -20,7 +20,7 @@ use crate::types::{LogId, NodeId, StoredMembership, TypeConfig};
 /// Members, each with its report if it answered.
 pub(crate) type Reports = Vec<(Member, Option<StoreNode>)>;
 
-pub(crate) type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
+type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 pub(crate) type WriteResult = Result<ClientWriteResponse<TypeConfig>, WriteError>;
 
 /// Clones share one Raft cluster view.
@@ -90,13 +90,8 @@ impl RaftCluster {
     }
 
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        )
+        let metrics = self.raft.server_metrics();
+        Arc::clone(&metrics.borrow_watched().membership_config)
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {

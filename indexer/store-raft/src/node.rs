@@ -59,12 +59,8 @@ impl Node {
 
     /// The leader; may be this node. `None` if no majority confirms it any more.
     pub(crate) fn leader_id(&self) -> Option<NodeId> {
-        let leader = self
-            .cluster
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .current_leader;
+        let metrics = self.cluster.raft.server_metrics();
+        let leader = metrics.borrow_watched().current_leader;
         if self.majority_lost().is_some() {
             return None;
         }

@@ -277,16 +277,17 @@ impl Proposer {
         let begun = Instant::now();
         let lost = leadership_lost(self.cluster.raft.server_metrics());
         let write = || {
-            self.cluster
-                .raft
-                .client_write(Proposal::Batches(batches.clone()))
+            let proposal = Proposal::Batches(batches.clone());
+            self.cluster.raft.client_write(proposal)
         };
         // A deposed leader gets openraft's answer only when it hears from its successor.
         let applied = tokio::select! {
             biased;
             written = self.cluster.write_with_lease(write) => applied(written),
             () = lost => Err(unknown("this node no longer leads")),
-            () = tokio::time::sleep(self.deadline) => Err(unknown("no majority has answered in time")),
+            () = tokio::time::sleep(self.deadline) => {
+                Err(unknown("no majority has answered in time"))
+            }
         };
         self.metrics.committed(begun.elapsed());
 

@@ -126,7 +126,7 @@ impl RaftStore {
             let health = &self.node.cluster.health;
             health.end("the store was shut down", false);
             self.tasks.lock().abort_all();
-            // Fails only if openraft's task panicked, which was logged.
+            // A panic of openraft's task was logged.
             let _ = Box::pin(self.node.cluster.raft.shutdown()).await;
             self.node.machine.watched.close("the store was shut down");
         })

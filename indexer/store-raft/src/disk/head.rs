@@ -92,11 +92,11 @@ pub(super) struct DurableLogView {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::LeaderId;
     use openraft::vote::RaftLeaderId;
 
     use super::*;
     use crate::golden;
+    use crate::types::LeaderId;
 
     #[test]
     fn head_encoding_matches_format_3() {

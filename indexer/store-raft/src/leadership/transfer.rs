@@ -57,7 +57,7 @@ impl LeadershipTransfer {
         }
 
         let timeout = self.cluster.settings.tuning.election_timeout_min;
-        // A successor takes over only from a leader that it has heard, which a new one may not be.
+        // A successor refuses a leader that it has not heard yet, so a new leader waits.
         let leading_for = self.cluster.health.leading_for().unwrap_or_default();
         tokio::time::sleep(timeout.saturating_sub(leading_for)).await;
 

@@ -125,13 +125,8 @@ impl RaftService {
             return Err(Status::invalid_argument("the vote is not the sender's"));
         }
 
-        let known = self
-            .node
-            .cluster
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .vote;
+        let metrics = self.node.cluster.raft.server_metrics();
+        let known = metrics.borrow_watched().vote;
         let term = known.leader_id().term;
         if leader.term > term.saturating_add(TERMS_MAX) {
             return Err(Status::invalid_argument(format!(

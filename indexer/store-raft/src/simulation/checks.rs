@@ -52,13 +52,8 @@ impl Checks {
     }
 
     fn count_purge(&mut self, index: usize, store: &RaftStore) {
-        let purged = store
-            .node
-            .cluster
-            .raft
-            .data_metrics()
-            .borrow_watched()
-            .purged;
+        let metrics = store.node.cluster.raft.data_metrics();
+        let purged = metrics.borrow_watched().purged;
         let Some(last) = purged else {
             return;
         };
