@@ -55,7 +55,6 @@ pub(crate) fn length(index: u64) -> usize {
 }
 
 /// Appends entries of `range` and returns when they are durable.
-#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 pub(crate) async fn append(
     disk: &NodeDisk,
     term: u64,
