@@ -264,7 +264,7 @@ async fn start(settings: RaftSettings) -> Result<Arc<RaftStore>, StartError> {
         client: Arc::clone(&client),
         metrics: Arc::clone(&metrics),
         log_keep_entries: settings.log_keep_entries,
-        lanes: Arc::default(),
+        append_queues: Arc::default(),
     };
     let is_only_voter = shared.membership().voter_ids().eq([settings.node_id]);
     let config = Arc::new(config(&settings, is_only_voter)?);
@@ -418,7 +418,8 @@ fn config(settings: &RaftSettings, is_only_voter: bool) -> Result<Config, StartE
         enable_leader_restore: Some(is_only_voter),
         // An entry is replicated while the next one is written.
         broadcast_submitted_on_append: Some(true),
-        // A node stores entries and votes also while it applies none, as during a repair.
+        // A node stores entries and votes also while it applies none, as during a repair. The queue
+        // holds ranges of indexes, and openraft reads the entries of a range when it applies them.
         enable_unbounded_state_machine_buffer: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.log_keep_entries,

@@ -31,6 +31,9 @@ use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::{LogId, NodeId, jitter};
 
+/// This module does its own pre-vote, which older nodes can answer.
+const OPENRAFT_PRE_VOTE: bool = false;
+
 /// The answer to a pre-vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PreVoteAnswer {
@@ -76,7 +79,13 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
         timer_started_at = Instant::now();
         if can_campaign(&cluster) && pre_vote(&cluster).await {
             tracing::info!("no leader is heard; standing for election");
-            if cluster.raft.trigger().elect(false).await.is_err() {
+            if cluster
+                .raft
+                .trigger()
+                .elect(OPENRAFT_PRE_VOTE)
+                .await
+                .is_err()
+            {
                 return;
             }
         }
@@ -197,6 +206,6 @@ pub(crate) async fn take_over(
     }
 
     tracing::info!(leader = from, "the leader goes; standing for election");
-    let elected = raft.trigger().elect(false).await;
+    let elected = raft.trigger().elect(OPENRAFT_PRE_VOTE).await;
     elected.map_err(|error| Status::unavailable(error.to_string()))
 }

@@ -42,7 +42,7 @@ const RETRY: indexer_store::Backoff = indexer_store::Backoff {
     max: Duration::from_millis(300),
 };
 
-/// What a call may take beyond openraft's limit. Before it answers a new leader, a follower may save
+/// What a call may take beyond the time that openraft suggests. Before it answers a new leader, a follower may save
 /// a vote, truncate its log, and append. If all disks are slow, an election takes about seven fsyncs
 /// longer.
 pub(crate) const FSYNC_ALLOWANCE: Duration = Duration::from_secs(3);
@@ -56,18 +56,16 @@ pub(crate) struct RaftLinkFactory {
     pub(crate) metrics: Arc<NodeMetrics>,
     /// The entries before a snapshot that a purge leaves in the log.
     pub(crate) log_keep_entries: u64,
-    pub(crate) lanes: Arc<Mutex<BTreeMap<NodeId, Weak<AppendLane>>>>,
+    pub(crate) append_queues: Arc<Mutex<BTreeMap<NodeId, Weak<AppendQueue>>>>,
 }
 
-/// Lets one append at a time travel to a member, although openraft sends heartbeats and entries over
-/// two links. The receiver refuses a message that was overtaken, because its write count is lower. It
-/// also dates each message by the one before.
+/// Allows one append at a time to a member, although openraft sends heartbeats and entries over two
+/// links. The receiver needs that order: it refuses a message with a lower write count than the last,
+/// and takes its answer to the previous message as the earliest time at which the next was sent.
 #[derive(Default)]
-pub(crate) struct AppendLane {
-    /// Held while a message travels.
-    limit: tokio::sync::Mutex<MessageLimit>,
-    /// Whether entries travel, or wait to.
-    has_entries: AtomicBool,
+pub(crate) struct AppendQueue {
+    /// Locked while a message is in flight.
+    sending: tokio::sync::Mutex<MessageLimit>,
     /// Whether a refusal by the member was logged.
     warned: AtomicBool,
 }
@@ -75,7 +73,8 @@ pub(crate) struct AppendLane {
 pub(crate) struct RaftMemberLink {
     links: RaftLinkFactory,
     target: Member,
-    lane: Arc<AppendLane>,
+    queue: Arc<AppendQueue>,
+    is_for_heartbeats: bool,
     /// Whether the last message with entries was withheld, so that the log could be purged.
     yielded_to_purge: bool,
 }
@@ -84,25 +83,33 @@ impl RaftNetworkFactory<TypeConfig> for RaftLinkFactory {
     type Network = RaftMemberLink;
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
-        let lane = self.lanes.lock().get(&target).and_then(Weak::upgrade);
+        let queue = self
+            .append_queues
+            .lock()
+            .get(&target)
+            .and_then(Weak::upgrade);
         RaftMemberLink {
             links: self.clone(),
             target: Member::new(target, node),
-            lane: lane.unwrap_or_default(),
+            queue: queue.unwrap_or_default(),
+            is_for_heartbeats: false,
             yielded_to_purge: false,
         }
     }
 
-    /// openraft asks for this link before the one for entries. Both get a new lane, so that they do
+    /// openraft asks for this link before the one for entries. Both get a new queue, so that they do
     /// not wait for a call of an earlier term, or to an earlier address.
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
-        let lane = Arc::default();
+        let queue = Arc::default();
         {
-            let mut lanes = self.lanes.lock();
-            lanes.retain(|_, lane| lane.strong_count() > 0);
-            lanes.insert(target, Arc::downgrade(&lane));
+            let mut append_queues = self.append_queues.lock();
+            append_queues.retain(|_, queue| queue.strong_count() > 0);
+            append_queues.insert(target, Arc::downgrade(&queue));
         }
-        self.new_client(target, node).await
+        RaftMemberLink {
+            is_for_heartbeats: true,
+            ..self.new_client(target, node).await
+        }
     }
 }
 
@@ -112,7 +119,7 @@ impl RaftMemberLink {
         self.links.client.end_if_replaced(status);
 
         let is_rejected = status.code() == Code::FailedPrecondition;
-        if is_rejected && !self.lane.warned.swap(true, Ordering::Relaxed) {
+        if is_rejected && !self.queue.warned.swap(true, Ordering::Relaxed) {
             // Wrong Raft cluster, node or version: an operator must act, unless DNS is only late.
             tracing::warn!(
                 target_node = self.target.id,
@@ -137,7 +144,7 @@ impl RaftMemberLink {
         next_index(request.prev_log_id.as_ref()) < kept_from
     }
 
-    /// Waits for the lane, and sends as many of the entries as fit into a message.
+    /// Waits for earlier messages, and sends as many of the entries as fit into a message.
     async fn send_append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -151,7 +158,7 @@ impl RaftMemberLink {
         // A quorum that answers during the wait does not confirm the request's commit index.
         let quorum_age_ms = client.health.quorum_age_ms();
         let queued_at = Instant::now();
-        let mut limit = self.lane.limit.lock().await;
+        let mut limit = self.queue.sending.lock().await;
         let quorum_age_ms = quorum_age_ms.map(|age_ms| age_ms + millis(queued_at.elapsed()));
 
         let header = client.header(&self.target);
@@ -190,24 +197,21 @@ impl RaftNetworkV2<TypeConfig> for RaftMemberLink {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        if request.entries.is_empty() {
-            // Entries serve as a heartbeat. One between them would cost a far member a round trip.
-            if self.lane.has_entries.load(Ordering::Relaxed) {
-                return Err(NetworkError::from_string("entries are on their way").into());
+        // Any message serves as a heartbeat. A queued one would delay the next entries by a round trip.
+        if self.is_for_heartbeats && self.queue.sending.try_lock().is_err() {
+            return Err(NetworkError::from_string("another message is in flight").into());
+        }
+
+        if !request.entries.is_empty() {
+            // After a restart openraft may have no purge to do, so the second try is always sent.
+            let yields = !self.yielded_to_purge && self.holds_purge_back(&request);
+            self.yielded_to_purge = yields;
+            if yields {
+                return Err(NetworkError::from_string("the entries are to be purged").into());
             }
-            let sent = self.send_append(request, option).await;
-            return sent.map_err(|status| self.failed("Append", &status));
         }
 
-        // Never twice in a row, because no purge may be pending, as after a restart.
-        self.yielded_to_purge = !self.yielded_to_purge && self.holds_purge_back(&request);
-        if self.yielded_to_purge {
-            return Err(NetworkError::from_string("the entries are to be purged").into());
-        }
-
-        self.lane.has_entries.store(true, Ordering::Relaxed);
         let sent = self.send_append(request, option).await;
-        self.lane.has_entries.store(false, Ordering::Relaxed);
         sent.map_err(|status| self.failed("Append", &status))
     }
 
