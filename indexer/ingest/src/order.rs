@@ -199,6 +199,8 @@ pub(crate) struct Sequencer {
     /// Whether the publisher was `exact` until its engine was absent. The next replay then starts
     /// at 0.
     was_exact_before_absence: bool,
+    /// Whether the state had no message of the publisher when the newest replay was requested.
+    did_replay_begin_empty: bool,
     stale_detector: StaleSequenceDetector,
 
     // The lease protocol (modules `confirmation`, `verification` and `downgrade`).
@@ -236,6 +238,7 @@ impl Sequencer {
             is_replay_unanswered: false,
             was_replay_complete: false,
             was_exact_before_absence: false,
+            did_replay_begin_empty: false,
             stale_detector: StaleSequenceDetector::default(),
 
             confirmation: Confirmation::default(),

@@ -97,6 +97,7 @@ impl Sequencer {
         } else {
             expected.saturating_sub(1)
         };
+        self.did_replay_begin_empty = expected == 0;
         self.newest_run += 1;
         let number = self.newest_run;
         let failures = self.stale_detector.repeated();

@@ -48,6 +48,7 @@ impl Sequencer {
 
         if outcome.stale > 0
             && !is_stale_only_before_restart(outcome, &messages)
+            && !self.has_another_joined_later(outcome, &messages)
             && self.is_unexpectedly_stale(&messages, before)
         {
             if self.may_reset_for(&messages) {
@@ -82,6 +83,16 @@ impl Sequencer {
             messages.drain(..handled(outcome).min(messages.len()));
             self.fill_gap(messages, gap);
         }
+    }
+
+    /// Whether another ingestor has begun the incarnation during this replay, at a later sequence.
+    /// The replay's earlier messages may then be older than the state accepts.
+    fn has_another_joined_later(&self, outcome: &Outcome, messages: &[PendingMessage]) -> bool {
+        let mut handled_messages = messages.iter().take(handled(outcome));
+
+        self.did_replay_begin_empty
+            && messages.first().is_some_and(|first| first.replayed)
+            && handled_messages.all(|pending| pending.message.sequence < self.expected())
     }
 
     /// Whether these messages should not have been stale. The last messages of an incarnation that

@@ -13,6 +13,8 @@ struct Bench {
     sequencer: Sequencer,
     state: State,
     published: Vec<PendingMessage>,
+    /// The oldest sequence in the engine's replay buffer.
+    oldest_kept: u64,
     notes: Vec<SequencerDiagnosticEvent>,
     /// Replays asked for: tries before each.
     replays: Vec<u32>,
@@ -30,6 +32,7 @@ impl Bench {
             sequencer: Sequencer::new(rules),
             state: State::new(StateLimits::default()),
             published: Vec::new(),
+            oldest_kept: 0,
             notes: Vec::new(),
             replays: Vec::new(),
         };
@@ -74,27 +77,40 @@ impl Bench {
         self.settle();
     }
 
+    fn answer_replays(&mut self) {
+        if let Some(run) = self.sequencer.take_pause() {
+            self.sequencer.paused(run);
+        }
+        while let Some(order) = self.sequencer.take_replay() {
+            self.replays.push(order.failures);
+            let first = order.from.max(self.oldest_kept);
+            for entry in self.published.iter().skip(first as usize) {
+                self.sequencer.replayed(order.run, entry.clone());
+            }
+            self.sequencer.replay_ended(order.run, ReplayEnd::Complete);
+        }
+    }
+
+    /// Returns whether there was a command.
+    fn apply_command(&mut self) -> bool {
+        let taken = self
+            .sequencer
+            .take_command(Self::publisher(), "m", 100, 1 << 20);
+        let Some((command, work)) = taken else {
+            return false;
+        };
+
+        let outcome = self.state.apply(&command, &mut Vec::new());
+        self.sequencer.done(work.restored_from(command), &outcome);
+        true
+    }
+
     fn settle(&mut self) {
         for _ in 0..100 {
-            if let Some(run) = self.sequencer.take_pause() {
-                self.sequencer.paused(run);
+            self.answer_replays();
+            if !self.apply_command() {
+                return self.notes.extend(self.sequencer.take_notes());
             }
-            while let Some(order) = self.sequencer.take_replay() {
-                self.replays.push(order.failures);
-                for entry in self.published.iter().skip(order.from as usize) {
-                    self.sequencer.replayed(order.run, entry.clone());
-                }
-                self.sequencer.replay_ended(order.run, ReplayEnd::Complete);
-            }
-            let taken = self
-                .sequencer
-                .take_command(Self::publisher(), "m", 100, 1 << 20);
-            let Some((command, work)) = taken else {
-                self.notes.extend(self.sequencer.take_notes());
-                return;
-            };
-            let outcome = self.state.apply(&command, &mut Vec::new());
-            self.sequencer.done(work.restored_from(command), &outcome);
         }
         panic!("never comes to rest: {:?}", self.sequencer);
     }
@@ -156,6 +172,41 @@ fn clock_set_back_without_replay_is_followed_as_suspect() {
     let set =
         |note: &&SequencerDiagnosticEvent| matches!(note, SequencerDiagnosticEvent::ClockWentBack);
     assert_eq!(bench.notes.iter().filter(set).count(), 1);
+}
+
+/// Two ingestors join a running engine. The one whose replay reaches further back appends last.
+#[test]
+fn replay_from_before_another_ingestors_start_is_no_clock_step() {
+    let mut bench = Bench::new(true);
+    for sequence in 0..10 {
+        bench.publish((100 + 10 * sequence) * SECOND, vec![]);
+    }
+
+    bench.oldest_kept = 4;
+    for _ in 0..10 {
+        bench.answer_replays();
+        if bench.replays.is_empty() {
+            bench.apply_command();
+        }
+    }
+    assert_eq!(bench.replays.len(), 1);
+
+    let other = Sequencer::new(bench.sequencer.settings);
+    let slow = std::mem::replace(&mut bench.sequencer, other);
+    bench.oldest_kept = 7;
+    bench.sequencer.connected();
+    bench.settle();
+    let joined = bench.cursor();
+    assert_eq!(joined.next, 10);
+
+    bench.sequencer = slow;
+    bench.settle();
+    assert_eq!(bench.cursor(), joined);
+    let clock_step = SequencerDiagnosticEvent::ClockWentBack;
+    assert!(!bench.notes.contains(&clock_step), "{:?}", bench.notes);
+
+    bench.live(200 * SECOND);
+    assert_eq!(bench.cursor().next, 11);
 }
 
 #[test]
