@@ -11,6 +11,7 @@
 //! ```
 
 pub(crate) mod epp;
+mod freed_memory;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
 mod open_files;

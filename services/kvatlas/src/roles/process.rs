@@ -140,6 +140,7 @@ async fn fail_readyz_while_leaving(
 /// Sets the operating system's limits and options for this process.
 pub(crate) fn tune_system(role: Role) {
     raise_file_limit();
+    super::freed_memory::return_promptly();
     #[cfg(target_os = "linux")]
     if !affords_huge_pages(role) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         refuse_huge_pages();

@@ -1,7 +1,6 @@
 //! `kvatlas scorer`: a replica of each store, gRPC and HTTP.
 
 mod catch_up;
-mod freed_memory;
 mod in_process;
 mod models;
 mod peers;
@@ -31,12 +30,12 @@ use self::catch_up::CatchUp;
 use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
 use self::peers::FollowedPeer;
-use super::Process;
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, OverviewRoleHandles};
 use super::picker::routes_without_picker;
 use super::process::READINESS_TICK;
 use super::process::ports::{answer_http, bind_admin, bind_grpc, bind_sgl_router, bound_url};
+use super::{Process, freed_memory};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let store_nodes = Arc::default();
