@@ -66,7 +66,8 @@ impl RaftCluster {
             let written = Box::pin(write()).await;
 
             // Each wait sends heartbeats if the lease has expired. The next write reports any error.
-            let (max_ack_age, sends_heartbeats) = (None, true);
+            let max_ack_age = None;
+            let sends_heartbeats = true;
             let lease = LinearizerOption::new(max_ack_age, sends_heartbeats);
             match written.as_ref().err().and_then(RaftError::api_error) {
                 Some(ClientWriteError::ForwardToLeader(forward))
