@@ -419,7 +419,7 @@ fn config(settings: &RaftSettings, is_only_voter: bool) -> Result<Config, StartE
         // An entry is replicated while the next one is written.
         broadcast_submitted_on_append: Some(true),
         // A node stores entries and votes also while it applies none, as during a repair. The queue
-        // holds ranges of indexes, and openraft reads the entries of a range when it applies them.
+        // holds ranges of indexes, and openraft reads at most 1,024 entries ahead of those that it applies.
         enable_unbounded_state_machine_buffer: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.log_keep_entries,

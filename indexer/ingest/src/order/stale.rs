@@ -86,7 +86,8 @@ impl Sequencer {
     }
 
     /// Whether another ingestor has begun the incarnation during this replay, at a later sequence.
-    /// The replay's earlier messages may then be older than the state accepts.
+    /// The replay's earlier messages may then be older than the state accepts. They lie before the
+    /// sequence that the state expects after this outcome.
     fn has_another_joined_later(&self, outcome: &Outcome, messages: &[PendingMessage]) -> bool {
         let mut handled_messages = messages.iter().take(handled(outcome));
 

@@ -100,6 +100,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftLinkFactory {
     /// openraft asks for this link before the one for entries. Both get a new queue, so that they do
     /// not wait for a call of an earlier term, or to an earlier address.
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &RaftNode) -> RaftMemberLink {
+        // The map's reference is weak, so this one keeps the queue until `new_client` has taken it.
         let queue = Arc::default();
         {
             let mut append_queues = self.append_queues.lock();
@@ -197,7 +198,8 @@ impl RaftNetworkV2<TypeConfig> for RaftMemberLink {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        // Any message serves as a heartbeat. A queued one would delay the next entries by a round trip.
+        // The message in flight keeps the member from an election, and a queued heartbeat would delay the
+        // next entries by a round trip. A read or an expired lease may then wait for the next heartbeat.
         if self.is_for_heartbeats && self.queue.sending.try_lock().is_err() {
             return Err(NetworkError::from_string("another message is in flight").into());
         }
