@@ -39,16 +39,22 @@ pub struct RenderLimits {
 }
 
 impl RenderLimits {
-    /// The most fuel for a template that came in a request, whatever `fuel` says. It pays for
-    /// 100,000 instructions, and for copying a chat of some megabytes a few times.
+    /// The fuel of a template that came in a request, besides that for copying the chat's text.
     pub const REQUEST_FUEL: u64 = 300_000;
     /// The longest template in bytes that may come in a request, whatever
     /// [`RequestLimits::template_bytes`] says.
     pub const REQUEST_TEMPLATE_BYTES: usize = 64 << 10;
 
-    pub(crate) fn for_request(self) -> Self {
+    /// The limits of a template that came with a chat of this size. Some templates append each message
+    /// to one string, and so copy the whole text several times for each message.
+    pub(crate) fn for_request(self, messages: usize, text_bytes: usize) -> Self {
+        const COPIES_PER_MESSAGE: u64 = 16;
+        const BYTES_PER_FUEL: u64 = 64;
+
+        let copied_bytes = COPIES_PER_MESSAGE * messages as u64 * text_bytes as u64;
+        let fuel = Self::REQUEST_FUEL + copied_bytes / BYTES_PER_FUEL;
         Self {
-            fuel: self.fuel.min(Self::REQUEST_FUEL),
+            fuel: self.fuel.min(fuel),
             ..self
         }
     }

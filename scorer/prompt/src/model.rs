@@ -32,8 +32,8 @@ use crate::harmony;
 use crate::limits::{RenderLimits, RequestLimits};
 use crate::prompt::{PromptError, TokenizedPrompt};
 use crate::read::{
-    BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest, PartlyParsedChatBody,
-    TokenizeOptions, TruncationTarget,
+    BodyError, ChatApiKind, ChatRequest, ChatTemplateFields, CompletionPrompt, CompletionRequest,
+    PartlyParsedChatBody, TokenizeOptions, TruncationTarget,
 };
 use crate::render::{RenderedChat, Template, TemplateCompileError};
 use crate::serving::{ModelFamily, ServingSettings, SpecialTokensAndFamily};
@@ -346,7 +346,7 @@ impl Model {
         if !self.is_sglang()
             && let Some(source) = template
         {
-            let template = self.compile(&source.map_err(PromptError::Body)?)?;
+            let template = self.compile(&source.map_err(PromptError::Body)?, &parts)?;
             return template
                 .render_untrusted(parts, &self.sources.traits, &self.options)
                 .map_err(PromptError::Render);
@@ -455,7 +455,7 @@ impl Model {
         Ok(prompt.into_ids())
     }
 
-    fn compile(&self, source: &str) -> Result<Template, PromptError> {
+    fn compile(&self, source: &str, chat: &ChatTemplateFields) -> Result<Template, PromptError> {
         let limit = RenderLimits::REQUEST_TEMPLATE_BYTES;
         if source.len() > limit {
             return Err(PromptError::Template(TemplateCompileError {
@@ -464,7 +464,8 @@ impl Model {
             }));
         }
 
-        let limits = self.options.render.for_request();
+        let messages = chat.messages.len();
+        let limits = self.options.render.for_request(messages, chat.text_bytes());
         Template::compile(source, limits, &self.options).map_err(PromptError::Template)
     }
 

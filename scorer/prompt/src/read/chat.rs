@@ -67,6 +67,14 @@ impl ChatTemplateFields {
             .any(|message| message.content.is_multimodal())
     }
 
+    /// The length of the messages' content.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.messages
+            .iter()
+            .map(|message| message.content.text_bytes())
+            .sum()
+    }
+
     /// Refuses variables that the engine sets itself. It depends on the engine and its flags whether
     /// they replace its own.
     pub(crate) fn check_variables(&self) -> Result<(), BodyError> {

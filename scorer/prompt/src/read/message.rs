@@ -59,6 +59,19 @@ pub(crate) fn without_billing_line(text: &str) -> &str {
 pub(super) const BILLING: &str = "x-anthropic-billing-header";
 
 impl Content {
+    pub(crate) fn text_bytes(&self) -> usize {
+        let part_bytes = |part: &Part| match part {
+            Part::Text(text) | Part::ThinkingOrRefusal(text) => text.len(),
+            Part::ToolReference(_) | Part::Multimodal(_) => 0,
+        };
+
+        match self {
+            Self::Absent => 0,
+            Self::Text(text) => text.len(),
+            Self::Parts(parts) => parts.iter().map(part_bytes).sum(),
+        }
+    }
+
     /// The text of each part; empty for parts that are not text.
     pub(crate) fn into_texts(self) -> Vec<String> {
         let parts = match self {

@@ -29,12 +29,10 @@ pub enum RenderError {
     #[error("the chat template rejects the conversation: {message}")]
     Refused { message: String },
     #[error(
-        "the chat template used up its {limit} units of fuel; shorten the conversation or raise the fuel limit"
+        "the chat template needs more than its limit of {limit} steps; shorten the conversation, or send its token IDs"
     )]
     OutOfFuel { limit: u64 },
-    #[error(
-        "the rendered prompt exceeds {limit} bytes; shorten the conversation or raise the limit"
-    )]
+    #[error("the rendered prompt exceeds {limit} bytes; shorten the conversation")]
     TooLong { limit: usize },
     #[error("continue_final_message cannot be followed: {reason}")]
     NothingToContinue { reason: &'static str },

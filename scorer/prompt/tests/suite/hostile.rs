@@ -5,7 +5,7 @@ use std::path::Path;
 use scorer_prompt::{
     ChatRequest, Model, PromptError, RenderLimits, RequestLimits, ServingSettings, Template,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 fn compile(source: &str) -> Result<Template, String> {
     Template::compile(source, RenderLimits::default(), &ServingSettings::default())
@@ -55,14 +55,18 @@ fn model(template: Option<&str>) -> Model {
 }
 
 fn render(model: &Model, own: Option<&str>) -> Result<String, PromptError> {
-    let limits = RequestLimits {
-        template_bytes: 1 << 20,
-        ..RequestLimits::default()
-    };
     let mut body = json!({"messages": [{"role": "user", "content": "a"}]});
     if let Some(own) = own {
         body["chat_template"] = own.into();
     }
+    render_body(model, &body)
+}
+
+fn render_body(model: &Model, body: &Value) -> Result<String, PromptError> {
+    let limits = RequestLimits {
+        template_bytes: 1 << 20,
+        ..RequestLimits::default()
+    };
     model.render(ChatRequest::parse(body.to_string().as_bytes(), &limits).unwrap())
 }
 
@@ -120,7 +124,27 @@ fn request_template_has_fuel_to_copy_a_long_chat_several_times() {
     assert_eq!(render(&model(None), Some(template)), Ok("done".to_owned()));
 }
 
-/// A request's template has no fuel for values that overflow its stack when
+#[test]
+fn request_template_renders_long_chats() {
+    let printing = "{% for m in messages %}{{ '<' + m.role + '>' + m.content | trim + '</' + m.role + '>' }}{% endfor %}";
+    let appending = "{% set ns = namespace(text='') %}{% for m in messages %}\
+        {% set ns.text = ns.text ~ '<' ~ m.role ~ '>' ~ m.content ~ '</' ~ m.role ~ '>' %}{% endfor %}{{ ns.text }}";
+    let model = model(None);
+
+    for (template, messages, bytes) in [(printing, 1, 7 << 20), (appending, 400, 1_000)] {
+        let content = "a".repeat(bytes);
+        let expected = format!("<user>{content}</user>").repeat(messages);
+
+        for content in [json!(content), json!([{"type": "text", "text": content}])] {
+            let chat = vec![json!({"role": "user", "content": content}); messages];
+            let body = json!({"messages": chat, "chat_template": template});
+            let rendered = render_body(&model, &body).unwrap();
+            assert!(rendered == expected, "{messages} messages");
+        }
+    }
+}
+
+/// Beside a short chat, a request's template has no fuel for values that overflow its stack when
 /// they are compared and freed.
 #[test]
 fn request_template_survives_deep_values_and_obeys_fuel_and_size_limits() {

@@ -97,8 +97,9 @@ impl ExpressionDepth {
 
 /// Stack bytes for compiling any template that passes [`check`].
 pub(in crate::render) const COMPILE: usize = 64 << 20;
-/// Stack bytes for comparing and dropping the deepest value that a request's template can build,
-/// two levels per three units of fuel. No stack is enough to compare a namespace that contains itself.
+/// Stack bytes for comparing and dropping the deepest value that a request's template can build beside
+/// a short chat, two levels per three units of fuel. A malicious template can still overflow the stack,
+/// with the fuel of a long chat or with a namespace that contains itself.
 pub(in crate::render) const RENDER: usize = 1 << 30;
 
 /// Runs `work` with a stack of that many bytes; only those in use take memory.
