@@ -17,7 +17,7 @@ SLACK = {"memory MiB": 4, "disk MiB": 4, "open files": 32, "metric series": 32}
 
 class Resources:
     def __init__(self) -> None:
-        # By figure and server, the peak of each part.
+        # By figure and by server or role, the peak of each part.
         self._peaks: dict[tuple[str, str], list[int]] = defaultdict(lambda: [0] * PARTS)
         # By server and process, because a server may restart.
         self._cpu_seconds: dict[tuple[str, int], float] = {}
@@ -27,16 +27,20 @@ class Resources:
         if not (pid := server.pid()):
             return
 
+        # Redis's files double if it rewrites them while it holds two checkpoints, and a sample meets the temporary
+        # copy only by chance. One server has too few rewrites for a steady peak, so replicas count together.
+        role = server.name.rpartition("-")[0]
+
         with suppress(FileNotFoundError, ProcessLookupError):
             figures = {
-                "memory MiB": memory_bytes(pid) >> 20,
-                "disk MiB": disk_bytes(server.folder / server.name) >> 20,
-                "open files": len(os.listdir(f"/proc/{pid}/fd")),
-                "metric series": metric_series,
+                ("memory MiB", server.name): memory_bytes(pid) >> 20,
+                ("disk MiB", f"any {role}"): disk_bytes(server.folder / server.name) >> 20,
+                ("open files", server.name): len(os.listdir(f"/proc/{pid}/fd")),
+                ("metric series", server.name): metric_series,
             }
             part = min(int(progress * PARTS), PARTS - 1)
             for figure, value in figures.items():
-                peaks = self._peaks[figure, server.name]
+                peaks = self._peaks[figure]
                 peaks[part] = max(peaks[part], value)
 
             self._cpu_seconds[server.name, pid] = cpu_seconds(pid)
