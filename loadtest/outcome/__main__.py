@@ -104,6 +104,8 @@ def check_llm_d_arguments(args: argparse.Namespace) -> None:
         raise ValueError("--llm-d cannot be combined with --scheduler or --baseline")
     if not args.llm_d.is_file():
         raise ValueError(f"no endpoint picker at {args.llm_d}. Build the one in router/llm-d")
+    if not shutil.which("openssl"):
+        raise ValueError("--llm-d needs openssl on the path, for the pickers' certificates. Install it")
     if not any(cell.callers for cell in args.cells):
         raise ValueError("none of these cells compares one of these callers")
     if any("llm-d-redis" in cell.callers for cell in args.cells) and not shutil.which("redis-server"):

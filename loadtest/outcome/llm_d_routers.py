@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import subprocess
 import sys
 from itertools import count
 from pathlib import Path
@@ -37,6 +38,7 @@ class Router:
             f"--grpc-port={grpc_port}",
             f"--grpc-health-port={health_port}",
             f"--metrics-port={metrics_port}",
+            f"--cert-path={write_certificate(run.folder / f'certificate-{number}')}",
             "--pool-name=outcome",
             "--pool-namespace=default",
             "--tracing=false",
@@ -86,6 +88,15 @@ class InTurn:
         router = self.routers[next(self._numbers) % len(self.routers)]
         router.requests += 1
         return await router.send(chat)
+
+
+def write_certificate(folder: Path) -> Path:
+    """Without one, llm-d generates an RSA key of 4,096 bits, which can delay its start by over ten seconds."""
+    folder.mkdir()
+    key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key"
+    command = f"openssl req -x509 {key} -subj /CN=llm-d -out tls.crt"
+    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+    return folder
 
 
 def renderers(run: Run) -> list[Server]:
