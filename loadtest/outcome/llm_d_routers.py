@@ -32,13 +32,16 @@ class Router:
 
         proxy_port, grpc_port, health_port, metrics_port = (9000 + 10 * number + offset for offset in range(4))
         self._grpc = f"127.0.0.1:{grpc_port}"
+        certificates = run.folder / f"certificates-{number}"
+        write_certificate(certificates)
+
         command = [
             str(run.schedulers.llm_d),
             f"--config-file={configuration}",
             f"--grpc-port={grpc_port}",
             f"--grpc-health-port={health_port}",
             f"--metrics-port={metrics_port}",
-            f"--cert-path={write_certificate(run.folder / f'certificate-{number}')}",
+            f"--cert-path={certificates}",
             "--pool-name=outcome",
             "--pool-namespace=default",
             "--tracing=false",
@@ -90,13 +93,13 @@ class InTurn:
         return await router.send(chat)
 
 
-def write_certificate(folder: Path) -> Path:
+def write_certificate(folder: Path) -> None:
     """Without one, llm-d generates an RSA key of 4,096 bits, which can delay its start by over ten seconds."""
     folder.mkdir()
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key"
     command = f"openssl req -x509 {key} -subj /CN=llm-d -out tls.crt"
-    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
-    return folder
+    with (folder / "openssl.log").open("w") as log:
+        subprocess.run(command.split(), cwd=folder, check=True, stderr=log)
 
 
 def renderers(run: Run) -> list[Server]:
