@@ -1,7 +1,6 @@
 package tests
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -15,17 +14,19 @@ const recoveryMax = 10 * time.Second
 // load sends new chats without a pause, and fails the test if one of them fails.
 type load struct {
 	answered atomic.Int64
-	stop     func()
+	// stop waits for the open requests. llm-d 1.0.0 routes an aborted request while its own token
+	// producer still writes to it, and the race detector would report that.
+	stop func()
 }
 
 func startLoad(t *testing.T, p *picker) *load {
-	ctx, cancel := context.WithCancel(t.Context())
+	var stopped atomic.Bool
 	var group sync.WaitGroup
-	l := &load{stop: func() { cancel(); group.Wait() }}
+	l := &load{stop: func() { stopped.Store(true); group.Wait() }}
 	for range 4 {
 		group.Go(func() {
-			for ctx.Err() == nil {
-				if _, err := chat(newText(30)).send(ctx, p.address); err != nil && ctx.Err() == nil {
+			for !stopped.Load() {
+				if _, err := chat(newText(30)).send(t.Context(), p.address); err != nil {
 					t.Errorf("a request has failed: %v", err)
 					return
 				}
