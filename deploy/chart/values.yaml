@@ -52,6 +52,7 @@ discovery: ""
 
 # NodePort or LoadBalancer add the Service RELEASE-clients, which has only the clients' ports.
 # With `frontEnd: none` these are the scorers' ports 50051 and 8090, which need `access.enabled`.
+# A picker, or a gateway's LoadBalancer without API keys, needs `networkPolicy.clients`.
 service:
   type: ClusterIP
   annotations: {}
@@ -95,8 +96,9 @@ hub:
 pool:
   create: true
   name: ""                    # default: the release's name
-  # FailOpen: while no picker responds, the gateway chooses an engine itself and ignores regions.
-  # Empty: FailClose if this cluster has a region or peer clusters, otherwise FailOpen.
+  # FailOpen: while no picker responds, the gateway chooses an engine itself and ignores regions. Use it
+  # only if the gateway removes the control headers of clients (docs/guides/deploy/envoy.md#on-kubernetes).
+  # Empty: FailClose, or FailOpen where the chart's HTTPRoute removes them and there is no region or peer.
   # Envoy AI Gateway ignores this value, and always fails closed.
   failureMode: ""
   annotations: {}             # such as {inference.networking.x-k8s.io/export: ClusterSet}
@@ -120,7 +122,8 @@ events:
   # null keeps the behavior of the installed release.
   atEpp: null
 
-# Any key of docs/reference/configuration.md, for all processes.
+# Any key of docs/reference/configuration.md, for all processes. A list in `access.networks` replaces
+# the chart's own (docs/guides/deploy/secure-helm.md#who-may-call).
 config: {}
 
 # Resources. Each process derives its memory budgets from the memory limits (Mi or Gi).
@@ -182,7 +185,8 @@ stores: []
 
 # TLS and authentication between all processes, and for metrics and commands.
 access:
-  # With false, a drain reaches all pickers only if config.epp.operator_networks has the pods' network.
+  # With false, only the NetworkPolicy guards the APIs, and a drain reaches all pickers only if
+  # config.epp.operator_networks has the pods' network.
   enabled: true
   # The chart generates the certificate and tokens once, and keeps them in the Secret RELEASE-access.
   # To use your own, name a Secret of the same form (docs/guides/deploy/secure-helm.md).
@@ -200,9 +204,11 @@ networkPolicy:
   # the cluster. Empty: everybody.
   # With the provider gke the picker is open to everybody, because the load balancer is not a pod.
   # With another `service.type` this default admits everybody too.
+  # The chart refuses the default where these callers would use or get a key of the release.
   clients:
   - namespaceSelector: {}
-  # Who may publish KV events, in addition to the engines' pods. Engines with hostNetwork need an ipBlock.
+  # Who may publish KV events, in addition to the engines' pods. Engines with hostNetwork or behind NAT
+  # need an ipBlock. These senders may speak for any engine. With a selector here, so may the engines.
   engines: []
   # Who may reach the dashboard, metrics, commands, and the Score and Pick APIs.
   operators:

@@ -1,4 +1,5 @@
 # Written by deploy/kubernetes/render.sh. Set the image before you apply it.
+# Only the NetworkPolicy guards the ports that an --allow flag opens to 0.0.0.0/0.
 ---
 # Source: kvatlas/templates/network-policy.yaml
 # Engines' event sockets and health checks know no clients.
@@ -192,6 +193,8 @@ spec:
         - --set=epp.pool.selector={"app":"vllm-qwen3-32b"}
         - --set=epp.pool.ports=[8000]
         - --set=store.copy_from=http://vllm-qwen3-32b-epp:8090
+        - --allow=api=0.0.0.0/0,::/0
+        - --allow=events=127.0.0.6
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE

@@ -15,6 +15,7 @@ render() {
   shift
   {
     echo "# Written by deploy/kubernetes/render.sh. Set the image before you apply it."
+    echo "# Only the NetworkPolicy guards the ports that an --allow flag opens to 0.0.0.0/0."
     if [[ "$file" == replicated.yaml ]]; then
       echo "# For drains that reach all pickers, add epp.operator_networks: [POD_CIDR] to config.yaml below."
     fi

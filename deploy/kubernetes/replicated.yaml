@@ -1,4 +1,5 @@
 # Written by deploy/kubernetes/render.sh. Set the image before you apply it.
+# Only the NetworkPolicy guards the ports that an --allow flag opens to 0.0.0.0/0.
 # For drains that reach all pickers, add epp.operator_networks: [POD_CIDR] to config.yaml below.
 ---
 # Source: kvatlas/templates/network-policy.yaml
@@ -346,6 +347,8 @@ spec:
         - --set=epp.pool.name="vllm-qwen3-32b"
         - --set=epp.pool.namespace="$(NAMESPACE)"
         - --set=epp.kubernetes=true
+        - --allow=api=0.0.0.0/0,::/0
+        - --allow=events=127.0.0.6
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -446,6 +449,8 @@ spec:
         - --set=epp.kubernetes=true
         - --set=drain_timeout=120s
         - --set=epp.pick_grpc=":50051"
+        - --allow=api=0.0.0.0/0,::/0
+        - --allow=ext_proc=0.0.0.0/0,::/0
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -544,6 +549,7 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - scorer
+        - --allow=api=0.0.0.0/0,::/0
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -642,6 +648,7 @@ spec:
         imagePullPolicy: IfNotPresent
         args:
         - store
+        - --allow=api=0.0.0.0/0,::/0
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -703,4 +710,4 @@ spec:
   endpointPickerRef:
     name: vllm-qwen3-32b-epp
     port: {number: 9002}
-    failureMode: FailOpen
+    failureMode: FailClose

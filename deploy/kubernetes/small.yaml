@@ -1,4 +1,5 @@
 # Written by deploy/kubernetes/render.sh. Set the image before you apply it.
+# Only the NetworkPolicy guards the ports that an --allow flag opens to 0.0.0.0/0.
 ---
 # Source: kvatlas/templates/network-policy.yaml
 # Engines' event sockets and health checks know no clients.
@@ -193,6 +194,9 @@ spec:
         - --set=epp.kubernetes=true
         - --set=drain_timeout=120s
         - --set=store.copy_from=http://vllm-qwen3-32b-epp:8090
+        - --allow=api=0.0.0.0/0,::/0
+        - --allow=events=127.0.0.6
+        - --allow=ext_proc=0.0.0.0/0,::/0
         env:
         - {name: KVATLAS_CONFIG, value: /etc/kvatlas/config.yaml}
         - name: NAMESPACE
@@ -248,4 +252,4 @@ spec:
   endpointPickerRef:
     name: vllm-qwen3-32b-epp
     port: {number: 9002}
-    failureMode: FailOpen
+    failureMode: FailClose

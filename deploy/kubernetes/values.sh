@@ -69,7 +69,7 @@ gives "$scaled,scorer.autoscaling.minReplicas=1" Error minReplicas '!kind: Deplo
 gives "$scaled,scorer.resources.requests.cpu=null" 'set scorer.resources.requests.cpu'
 gives scorer.autoscaling.enabled=true 'needs size=replicated'
 gives size=replicated,events.atEpp=true 'targetPort: http-router'
-gives frontEnd=gateway,service.type=LoadBalancer 'name: q-clients' 'type: LoadBalancer'
+gives frontEnd=gateway,service.type=LoadBalancer,gateway.keysSecret.name=keys 'name: q-clients' 'type: LoadBalancer'
 gives 'env[0].name=HTTPS_PROXY,env[0].value=proxy,podLabels.a=1,podAnnotations.b=false,priorityClassName=high' \
   'name: HTTPS_PROXY' 'a: "1"' 'b: "false"' 'priorityClassName: high'
 gives "image.digest=sha256:$(printf '%064d' 0)" "image: kvatlas:$(../release/version.sh)@sha256:0"
@@ -123,7 +123,7 @@ fleet() { VALUES=../chart/examples/fleet.yaml gives "$@"; }
 fleet fleet.cluster=ohio 'cluster: ohio' 'region: us' 'key_file: /etc/kvatlas-secrets/peer-paris' 'port: 443' \
   '{"items":[{"key":"key","path":"peer-frankfurt"}],"name":"peers"}' 'keys: /etc/kvatlas-secrets/keys' \
   '"path":"tls.key"' 'SSL_CERT_FILE, value: /etc/kvatlas-secrets/ca.crt' 'Clients use https://'
-fleet fleet.cluster=ohio,access.enabled=true --set=access.private=false
+fleet fleet.cluster=ohio,access.enabled=true '!access.private' '!--allow=api' '!--allow=gateway'
 fleet size=small 'set fleet.cluster'
 fleet fleet.cluster=ohio,frontEnd=picker 'need frontEnd=gateway'
 gives 'fleet.cluster=a,fleet.peers[0].name=b,fleet.peers[0].address=b' Error address url
@@ -144,7 +144,7 @@ gives provider=envoy-gateway,httpRoute.create=true 'kind: BackendTrafficPolicy' 
 gives provider=ack,httpRoute.create=true 'kind: BackendTrafficPolicy' '!mergeType'
 gives provider=nginx "takes only the engine's address" "ignores the picker's refusals"
 gives pool.annotations.export=true 'annotations: {"export":"true"}'
-gives fleet=null,gateway=null 'failureMode: FailOpen'
+gives fleet=null,gateway=null 'failureMode: FailClose'
 gives fleet.region=eu 'failureMode: FailClose'
 gives config.epp.region=eu,pool.failureMode=FailOpen 'failureMode: FailOpen' 'can leave its regions'
 gives fleet.region=eu,pool.create=false 'Give the InferencePool failureMode: FailClose'
@@ -273,3 +273,8 @@ certificate="$("${HELM:-helm}" template q ../chart --namespace llm --show-only t
   --set image.repository=kvatlas,modelServers.matchLabels.app=engine | sed -n 's/^  tls.crt: "\(.*\)"$/\1/p')"
 expect_texts "$(printf '%b' "$certificate" | openssl x509 -noout -ext subjectAltName)" access.enabled=true \
   DNS:q-scorer, DNS:q-scorer.llm.svc, DNS:q-scorer.llm.svc.cluster.local,
+
+# The notes name what nothing guards.
+gives networkPolicy.enabled=false 'can read and change the index' 'can test whether a prompt is cached'
+gives networkPolicy.enabled=false,frontEnd=gateway,access.enabled=true,access.secret=own '!WARNING'
+gives pool.failureMode=FailOpen "a client's header can name any address"

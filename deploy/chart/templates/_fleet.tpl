@@ -92,9 +92,3 @@ spec:
 {{- $secret := index . 0 -}}
 secret: {name: {{ quote $secret.name }}, items: [{key: {{ $secret.key | default (index . 1) | quote }}, path: {{ index . 2 | quote }}}]}
 {{- end }}
-
-{{/* A gateway that fails open would send a confined request to any engine of the pool. */}}
-{{- define "kvatlas.failureMode" -}}
-{{- $epp := (include "kvatlas.configFile" . | fromYaml).epp | default dict }}
-{{- .Values.pool.failureMode | default (or $epp.region $epp.peers | empty | ternary "FailOpen" "FailClose") }}
-{{- end }}

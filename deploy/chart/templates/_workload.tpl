@@ -49,7 +49,8 @@ spec:
     image: {{ include "kvatlas.image" .root }}
     imagePullPolicy: {{ $values.image.pullPolicy }}
     args:
-    {{- range .args }}
+    {{- $isHook := has .role (list "check" "access") }}
+    {{- range $isHook | ternary "[]" (include "kvatlas.allowArgs" .) | fromJsonArray | concat (.args | default list) }}
     {{- list . | toYaml | nindent 4 }}
     {{- end }}
     env:

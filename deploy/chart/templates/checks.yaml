@@ -73,6 +73,28 @@
 {{- if and .Values.access.serviceAccounts (not .Values.access.enabled) }}
 {{- fail "access.serviceAccounts needs access.enabled; without it every caller has all permissions" }}
 {{- end }}
+
+{{- /* Where an open port would cost a key or leave the cluster, the values must say who may call. */}}
+{{- $networks := include "kvatlas.ownNetworks" . | fromJson }}
+{{- $list := $gateway | ternary "gateway" "ext_proc" }}
+{{- if not (or (eq .Values.frontEnd "none") (include "kvatlas.checksKeys" .) (include "kvatlas.namesClients" .) (hasKey $networks $list)) }}
+{{- $remedy := printf "list the callers' networks in config.access.networks.%s, where 0.0.0.0/0 and ::/0 are everybody" $list }}
+{{- if and .Values.networkPolicy.enabled (or $gateway (ne .Values.provider "gke")) }}
+{{- $remedy = printf "name the callers in networkPolicy.clients, such as [{podSelector: {matchLabels: {app: NAME}}}], or %s" $remedy }}
+{{- end }}
+{{- if $gateway }}{{ $remedy = printf "require API keys with gateway.keysSecret, or %s" $remedy }}{{ end }}
+{{- $remedy = printf "%s (docs/guides/deploy/secure-helm.md#who-may-call)" $remedy }}
+{{- with include "kvatlas.lentKey" . }}
+{{- fail (printf "whoever reaches the %s would %s %s; %s" $.Values.frontEnd ($gateway | ternary "use" "get") . $remedy) }}
+{{- end }}
+{{- if and (include "kvatlas.isExposed" .) (or (not $gateway) (eq .Values.service.type "LoadBalancer")) }}
+{{- fail (printf "service.type=%s would open the %s to everybody, without an API key; %s" .Values.service.type .Values.frontEnd $remedy) }}
+{{- end }}
+{{- end }}
+{{- if and (toJson ((.Values.config).epp).endpoints | contains `"announced"`) (not .Values.networkPolicy.enabled) (not $networks.events) }}
+{{- fail "config.epp.endpoints has `announced`, so whoever sends KV events would get prompts; list the engines' networks in config.access.networks.events, or set networkPolicy.enabled=true" }}
+{{- end }}
+
 {{- $stores := include "kvatlas.stores" . | fromJsonArray }}
 {{- if .Values.stores }}
 {{- if or (ne .Values.size "replicated") (eq $discovery "dns") .Values.pools .Values.modelServers.eventPort .Values.events.aliases .Values.events.atEpp }}

@@ -12,6 +12,7 @@ and with a volume the old pod ends before the new one starts.
   (or (not $access) (lookup "v1" "Secret" .Release.Namespace $access)) }}
 {{- $role := eq .Values.frontEnd "gateway" | ternary "gateway" ($small | ternary "standalone" "epp") }}
 {{- $args := concat (list "config" "check" "--role" $role) (include "kvatlas.poolArgs" . | fromJsonArray) }}
+{{- with include "kvatlas.ownNetworks" . | fromJson }}{{ $args = append $args (toJson . | printf "--set=access.networks=%s") }}{{ end }}
 {{- if not $recreates }}{{ $args = append $args "--no-files" }}{{ end }}
 {{- $pod := include "kvatlas.pod" (dict "root" $ "role" "check" "settings" (include "kvatlas.hookSettings" $ | fromYaml) "args" $args "ports" (dict "http" 8090) "grace" 1) | fromYaml }}
 {{- $container := omit (first $pod.spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe" "resources" }}

@@ -31,6 +31,8 @@ data:
 {{- $base := include "kvatlas.config" . | fromYaml }}
 {{- with $base.Error }}{{ fail . }}{{ end }}
 {{- $config := mergeOverwrite $base (include "kvatlas.fleet" . | fromJson).config .Values.config }}
+{{- /* "kvatlas.allowArgs" passes these lists. */}}
+{{- with $config.access }}{{ $_ := set $config "access" (omit . "networks") }}{{ end }}
 {{- if .Values.stores }}{{ include "kvatlas.followStores" (list . $config) }}{{ end }}
 {{- toYaml $config }}
 {{- end }}

@@ -41,6 +41,23 @@ spec:
   rules:
   - matches:
     - path: {type: PathPrefix, value: /v1}
+    {{- if include "kvatlas.removesControlHeaders" . }}
+    # Clients must not choose their own engine, model, priority or tenant.
+    filters:
+    - type: RequestHeaderModifier
+      requestHeaderModifier:
+        remove:
+        - x-gateway-destination-endpoint
+        - x-gateway-destination-endpoint-subset
+        - x-gateway-inference-fairness-id
+        - x-gateway-inference-objective
+        - x-gateway-model-name-rewrite
+        - x-llm-d-inference-fairness-id
+        - x-llm-d-inference-objective
+        - x-llm-d-model-name-rewrite
+        - x-llm-d-slo-ttft-ms
+        - x-slo-ttft-ms
+    {{- end }}
     backendRefs:
     - {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $pool }}}
     {{- if ne .Values.provider "gke" }}

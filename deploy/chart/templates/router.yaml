@@ -24,10 +24,6 @@
 {{- if (.Values.gateway).disaggregatedPrefill }}
 {{- $args = append $args "--set=gateway.hand_over=true" }}
 {{- end }}
-{{- /* Tokens and the NetworkPolicy close the other ports. An argument, because old pods read the ConfigMap too. */}}
-{{- if and (include "kvatlas.configFile" . | fromYaml).gateway.keys .Values.networkPolicy.enabled .Values.access.enabled (not (hasKey (.Values.config.access | default dict) "private")) }}
-{{- $args = append $args "--set=access.private=false" }}
-{{- end }}
 {{- else if $picker }}
 {{- $args = append $args (empty $claim | ternary "--set=drain_timeout=120s" "--set=drain_timeout=10s") }}
 {{- $ports = merge $ports (dict "grpc-ext-proc" 9002 "grpc-health" 9003) }}

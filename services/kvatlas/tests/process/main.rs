@@ -4,6 +4,7 @@
 mod access;
 mod browser;
 mod chart;
+mod chart_callers;
 mod clients;
 mod commands;
 mod dashboard;
