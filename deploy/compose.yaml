@@ -9,12 +9,16 @@
 #
 # Clients use http://localhost:8080/v1. Engines publish their events to port 5557 or 5567 of
 # this machine, with the addresses above in their topics and a replay_endpoint on port 5558
-# (docs/guides/engines/kv-events.md).
+# (docs/guides/engines/kv-events.md). If the log says that an engine's events are refused, because
+# Docker hides its address, add --allow=events=ADDRESS to the ingestors.
 x-kvatlas: &kvatlas
   image: ${KVATLAS_IMAGE:-kvatlas}
   read_only: true
   restart: unless-stopped
   configs: [{source: raft, target: /etc/kvatlas/config.yaml}]
+
+x-engines: &engines
+  KVATLAS__EPP__ENDPOINTS: "${ENGINES:?set it to the addresses of the engines, such as [10.0.0.1:8000]}"
 
 services:
   store-1:
@@ -33,10 +37,12 @@ services:
   ingestor-1:
     <<: *kvatlas
     command: [ingestor, --config=/etc/kvatlas/config.yaml]
+    environment: *engines
     ports: ["5557:5557"]
   ingestor-2:
     <<: *kvatlas
     command: [ingestor, --config=/etc/kvatlas/config.yaml]
+    environment: *engines
     ports: ["5567:5557"]
 
   scorer:
@@ -50,9 +56,9 @@ services:
 
   gateway:
     <<: *kvatlas
-    command: [gateway, --scorer=scorer:50051]
-    environment:
-      KVATLAS__EPP__ENDPOINTS: "${ENGINES:?set it to the addresses of the engines, such as [10.0.0.1:8000]}"
+    # This machine calls from an address that Docker chooses, so port 8090 must stay on 127.0.0.1.
+    command: [gateway, --scorer=scorer:50051, "--allow=api=0.0.0.0/0,::/0"]
+    environment: *engines
     ports: ["8080:8080", "127.0.0.1:8090:8090"]
     # Answers are finished before it ends.
     stop_grace_period: 11m

@@ -6,9 +6,6 @@
 
 cluster: paris                  # change in each cluster
 
-access:
-  private: true                 # dashboard and commands only from this machine
-
 models:                         # include the models that only peers serve
   - {name: Qwen/Qwen3-32B, source: Qwen/Qwen3-32B}
 
@@ -19,7 +16,6 @@ gateway:
 epp:
   region: eu                    # change in each cluster
   endpoints: [10.0.0.1:8000, 10.0.0.2:8000]     # change in each cluster
-  refuse_connecting_fields: true                # reject fields such as kv_transfer_params
   flow_control:
     enabled: true               # queue requests while engines and peers are saturated
   peers:                        # the same list everywhere: a gateway skips its own name

@@ -6,10 +6,6 @@ gateway:
   # Clients connect here. Write 127.0.0.1:8080 to serve only this machine.
   http: ":8080"
 
-access:
-  # The dashboard, the commands and the KV event port serve only this machine.
-  private: true
-
 epp:
   # The engines. KVAtlas asks each engine where it publishes its KV events.
   endpoints: [127.0.0.1:8000, 127.0.0.1:8001]

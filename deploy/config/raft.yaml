@@ -7,6 +7,11 @@
 #
 # Every key is in docs/reference/configuration.md; `kvatlas config check --role ROLE` checks.
 cluster: default
+access:
+  networks:
+    # The hosts that call the store or the scorers, beside those that this file names below.
+    # Add your schedulers.
+    api: [ingestor-1, ingestor-2, gateway]
 store:
   # What ingestors and scorers use.
   backend: raft
@@ -19,6 +24,7 @@ store:
   # serverAuth and clientAuth.
   # tls: {certificate: /etc/kvatlas/tls.crt, key: /etc/kvatlas/tls.key, ca: /etc/kvatlas/ca.crt}
 ingest:
+  # Takes the events of the engines in an ingestor's --endpoint, or in access.networks.events.
   bind: [{address: "tcp://*:5557"}]
   # The engines' replay_endpoint: without it, events that are published while
   # no ingestor listens are lost.

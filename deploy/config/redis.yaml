@@ -6,6 +6,12 @@
 # The server needs `maxmemory-policy noeviction` and an append-only file; see
 # docs/guides/deploy/redis.md.
 cluster: default
+access:
+  networks:
+    # The hosts that call the scorers.
+    api: [scheduler]
+    # The hosts that publish KV events. A name stands for all its addresses.
+    events: [engines]
 store:
   backend: redis
   redis:

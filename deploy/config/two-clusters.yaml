@@ -8,6 +8,12 @@
 #   cluster: east
 #   epp: {scorers: [scorer:50051], endpoints: [east-engines:8000]}
 #   store: {backend: raft, addresses: [east-1:7400, east-2:7400, east-3:7400]}
+#
+# Raft nodes admit this scorer by the same epp.scorers, and their ingestors by access.networks.api.
+access:
+  networks:
+    # The hosts that call this scorer. A name stands for all its addresses.
+    api: [east-ingestors, west-ingestors, scheduler]
 scorer:
   stores:
     - cluster: east

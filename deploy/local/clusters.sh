@@ -23,7 +23,7 @@ for at in 0 1 2; do
   name="${names[at]}"
   port=$((first + 100 * at))
   events="tcp://127.0.0.1:$((port + 57))"
-  run "$name" "$kvatlas" gateway --private --set "cluster=$name" --region "${regions[at]}" "${peers[@]}" \
+  run "$name" "$kvatlas" gateway --set "cluster=$name" --region "${regions[at]}" "${peers[@]}" \
     --listen "127.0.0.1:$((port + 80))" --http "127.0.0.1:$((port + 90))" --grpc "127.0.0.1:$((port + 51))" \
     --bind "$events" --model "Qwen3-32B=$model" --endpoint "127.0.0.1:$port" "127.0.0.1:$((port + 1))"
   run "$name-engines" "$engines" --engines 2 --listen "127.0.0.1:$port" --name "$name" --like v0.32 \

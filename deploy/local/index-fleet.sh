@@ -75,7 +75,7 @@ END
   run "$name-engines" "$engines" --engines 2 --listen "127.0.0.1:$port" --name "$name" --like v0.32 --speed 0 \
     --model Qwen/Qwen3-32B --block-size "${BLOCK_SIZE:-64}" --tokenizer "$model/tokenizer.json" ${SYSTEM_PROMPT:+--warm "$SYSTEM_PROMPT"} \
     --events "bind=127.0.0.1:$((port + 60))" --replay "127.0.0.1:$((port + 70))"
-  run "$name" "$kvatlas" standalone --private --config "$dir/$name.yaml" \
+  run "$name" "$kvatlas" standalone --config "$dir/$name.yaml" \
     --http "127.0.0.1:$((port + 90))" --grpc "127.0.0.1:$((port + 51))" --bind "tcp://127.0.0.1:$((port + 57))" \
     --set "epp.grpc=127.0.0.1:$((port + 2))" --set "epp.health=127.0.0.1:$((port + 3))"
 done

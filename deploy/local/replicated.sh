@@ -5,7 +5,8 @@
 #   deploy/local/replicated.sh [DIR] [--endpoint HOST:PORT]... [--model NAME=SOURCE]...
 #
 # DIR is ./kvatlas-local by default. The script indexes your own engines: name each with
-# --endpoint, or let it publish its KV events to port 5557 or 5567. --model names a tokenizer.
+# --endpoint. One on this machine may also just publish its KV events to port 5557 or 5567.
+# --model names a tokenizer.
 # For simulated engines, run `kvatlas demo --replicated --serve` instead.
 #
 # Scorers serve gRPC on 50051 and 50052, and HTTP on 8090 and 8091. Store nodes listen on
@@ -82,7 +83,7 @@ check_running
 echo "all are ready"
 
 if [ ${#endpoints[@]} = 0 ] && [ -z "${KVATLAS__EPP__ENDPOINTS:-}" ]; then
-  echo "No engine is named, so Score answers NOT_FOUND until one publishes its KV events to port 5557."
+  echo "No engine is named, so Score answers NOT_FOUND until one on this machine publishes its KV events to port 5557."
   echo "Add --endpoint HOST:PORT for each engine, or try simulated ones: $kvatlas demo --replicated --serve"
 fi
 if [ ${#models[@]} = 0 ] && [ -z "${KVATLAS__MODELS:-}" ]; then

@@ -109,7 +109,7 @@ def start_fleet(first_port: int, block_size: int, folder: Path, cleanup: ExitSta
 
 def start_without_peers(fleet: Fleet, port: int, cleanup: ExitStack) -> kvatlas.Client:
     """A second index service for the home cluster's engines."""
-    command = [os.environ["KVATLAS"], "standalone", "--private", f"--config={HOME}.yaml", "--set=scorer.peers=[]"]
+    command = [os.environ["KVATLAS"], "standalone", f"--config={HOME}.yaml", "--set=scorer.peers=[]"]
     command += [f"--http=127.0.0.1:{port}", "--grpc=127.0.0.1:0", f"--bind=tcp://127.0.0.1:{port + 1}"]
     command += [f"--set=epp.grpc=127.0.0.1:{port + 2}", f"--set=epp.health=127.0.0.1:{port + 3}"]
     Process(command, fleet.folder / "without-peers.log", cleanup)
@@ -121,7 +121,7 @@ def start_global_scorer(fleet: Fleet, port: int, cleanup: ExitStack) -> str:
     _, peers = (fleet.folder / f"{HOME}.yaml").read_text().split("\nscorer:")
     (fleet.folder / "global.yaml").write_text(f"cluster: global\nscorer:{peers}")
 
-    command = [os.environ["KVATLAS"], "scorer", "--private", "--config=global.yaml", f"--model={MODEL}={TOKENIZER}"]
+    command = [os.environ["KVATLAS"], "scorer", "--config=global.yaml", f"--model={MODEL}={TOKENIZER}"]
     Process([*command, f"--http=127.0.0.1:{port}", "--grpc=127.0.0.1:0"], fleet.folder / "global.log", cleanup)
     return f"http://127.0.0.1:{port}"
 

@@ -106,6 +106,8 @@ def configuration() -> dict[str, object]:
     stores = [f"{host}:{GRPC_PORT}" for host in STORES]
     events = {"address": f"tcp://{ENGINE}:{EVENTS_PORT}", "replay": f"tcp://{ENGINE}:{REPLAY_PORT}"}
     return {
+        # Clients call under names such as python.test, and so do not count as local.
+        "access": {"networks": {"api": ["127.0.0.0/8"]}},
         "store": {"backend": "raft", "addresses": stores, "peers": dict(enumerate(stores, 1)), "bootstrap": True},
         "ingest": {"connect": [events]},
         "epp": {"endpoints": [f"{ENGINE}:{INFERENCE_PORT}"], "scorers": [f"{host}:{GRPC_PORT}" for host in SCORERS]},
