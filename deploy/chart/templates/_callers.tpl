@@ -26,11 +26,12 @@ other pods, and DNS names a new pod up to 30 s late. So it lists everybody where
 {{- define "kvatlas.networks" -}}
 {{- $config := include "kvatlas.configFile" .root | fromYaml }}
 {{- $policy := .root.Values.networkPolicy }}
-{{- $private := toString ($config.access).private }}
+{{- /* `access.private` makes the APIs and the event port local, or opens them by itself. */}}
+{{- $isDecided := has (toString ($config.access).private) (list "true" "false") }}
 {{- $everybody := list "0.0.0.0/0" "::/0" }}
 {{- $lists := dict }}
 
-{{- if or (hasKey .ports "grpc-sgl-router") (not (or ($config.access).clients (eq $private "true"))) }}
+{{- if or (hasKey .ports "grpc-sgl-router") (not (or ($config.access).clients $isDecided)) }}
 {{- $_ := set $lists "api" $everybody }}
 {{- end }}
 
@@ -45,8 +46,8 @@ other pods, and DNS names a new pod up to 30 s late. So it lists everybody where
 {{- end }}
 {{- end }}
 
-{{- /* The pool's engines need no entry. With `access.private`, the port is local, or open already. */}}
-{{- if and (hasKey .ports "events") $policy.enabled (not (has $private (list "true" "false"))) }}
+{{- /* The pool's engines need no entry. */}}
+{{- if and (hasKey .ports "events") $policy.enabled (not $isDecided) }}
 {{- /* Istio's sidecar forwards from this address. */}}
 {{- $senders := list "127.0.0.6" }}
 {{- $areUnknown := include "kvatlas.enginesJoinByThemselves" .root }}
@@ -103,6 +104,24 @@ other pods, and DNS names a new pod up to 30 s late. So it lists everybody where
 {{- $isDefault := toJson $policy.clients | eq `[{"namespaceSelector":{}}]` }}
 {{- $isBehindGke := and (eq .Values.frontEnd "picker") (eq .Values.provider "gke") }}
 {{- if and $policy.enabled $policy.clients (not $isDefault) (not $isBehindGke) }}true{{ end }}
+{{- end }}
+
+{{/*
+The networks to which a gateway's LoadBalancer is restricted, as a JSON list. A gateway that lends no key serves
+everybody, so the load balancer enforces `config.access.networks.gateway` where nothing else says who may call.
+*/}}
+{{- define "kvatlas.sourceRanges" -}}
+{{- $ranges := list }}
+{{- $isGuarded := or (include "kvatlas.checksKeys" .) (include "kvatlas.lentKey" .) (include "kvatlas.namesClients" .) }}
+{{- if and (eq .Values.frontEnd "gateway") (eq .Values.service.type "LoadBalancer") (not $isGuarded) }}
+{{- $ranges = (include "kvatlas.ownNetworks" . | fromJson).gateway | default list }}
+{{- end }}
+{{- range $ranges }}
+{{- if not (contains "/" .) }}
+{{- fail (printf "config.access.networks.gateway has %q, but a load balancer takes only networks; write one such as 10.0.0.7/32" .) }}
+{{- end }}
+{{- end }}
+{{- has "0.0.0.0/0" $ranges | ternary list $ranges | toJson }}
 {{- end }}
 
 {{/*

@@ -81,6 +81,9 @@ metadata:
   annotations: {{ include "kvatlas.texts" $root.Values.service.annotations }}
 spec:
   type: {{ $root.Values.service.type }}
+  {{- with include "kvatlas.sourceRanges" $root | fromJsonArray }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector:
     {{- include "kvatlas.selector" . | nindent 4 }}
   ports:

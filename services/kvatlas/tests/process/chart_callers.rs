@@ -162,6 +162,24 @@ fn chart_takes_named_clients_for_an_answer_only_where_its_policy_applies_them() 
     install(&[PEER_KEY, "networkPolicy.clients=null"]).unwrap_err();
 }
 
+/// The gateway itself applies its list only if it lends a key.
+#[test]
+fn chart_restricts_the_load_balancer_of_a_gateway_without_any_key() {
+    let exposed = |networks: &str| {
+        let list = format!("config.access.networks.gateway={{{networks}}}");
+        install(&["frontEnd=gateway,service.type=LoadBalancer", &list])
+    };
+
+    let restricted = exposed("10.0.0.0/8").unwrap();
+    assert!(restricted.contains(r#"loadBalancerSourceRanges: ["10.0.0.0/8"]"#));
+
+    let open = exposed(EVERYBODY).unwrap();
+    assert!(!open.contains("loadBalancerSourceRanges"));
+
+    let refusal = exposed("proxy.internal").unwrap_err();
+    assert!(refusal.contains("takes only networks"), "{refusal}");
+}
+
 #[test]
 fn chart_asks_nothing_of_a_gateway_with_api_keys() {
     let keys = "gateway.keysSecret.name=keys,service.type=LoadBalancer";
