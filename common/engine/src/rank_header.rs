@@ -29,7 +29,8 @@ pub struct EngineRelease(pub u32, pub u32, pub u32);
 
 impl EngineRelease {
     /// Ignores what follows the numbers, such as `rc1` or `+cpu`. `None` if `version` names no release.
-    pub(crate) fn of(version: &str) -> Option<Self> {
+    #[must_use]
+    pub fn of(version: &str) -> Option<Self> {
         let version = version.trim_start_matches('v');
         let is_suffix = |char: char| !char.is_ascii_digit() && char != '.';
         let numbers = version.split(is_suffix).next()?;

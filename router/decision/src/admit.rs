@@ -19,6 +19,7 @@
 //! while all prefill engines are saturated, even if most of it is cached.
 
 mod cache_room;
+mod connecting;
 mod dispatch;
 mod entry;
 mod fair_shares;
@@ -39,10 +40,11 @@ use arc_swap::{ArcSwap, Guard};
 use router_cost::ConversationToAdmit;
 use router_discovery::Strategy;
 use router_monitor::{Engines, PoolSnapshot, PromptProfile};
-use router_openai::{BodyDecoder, Refused, SteeringFields};
+use router_openai::{BodyDecoder, Refused};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::connecting::ConnectingFieldRule;
 use self::entry::Entry;
 use self::queue::{Queue, QueueHandle};
 use self::topic::QueueTopic;
@@ -68,7 +70,7 @@ pub(crate) struct Admitter {
     supply: Arc<dyn Supply>,
     decoder: BodyDecoder,
     queue: Arc<Queue>,
-    refuses_connecting_fields: bool,
+    connecting_fields: ConnectingFieldRule,
     is_fetch_enabled: bool,
     prefill_tokens_min: u32,
     pub(crate) objectives: ArcSwap<ObjectiveRules>,
@@ -135,7 +137,7 @@ impl Admitter {
             supply,
             decoder: BodyDecoder::default(),
             queue: Arc::new(queue),
-            refuses_connecting_fields: settings.refuse_connecting_fields,
+            connecting_fields: ConnectingFieldRule::new(settings),
             is_fetch_enabled: settings.fetch.enabled,
             prefill_tokens_min: settings.prefill_tokens_min(),
             objectives: ArcSwap::from_pointee(ObjectiveRules::new(settings)),
@@ -177,9 +179,11 @@ impl Admitter {
         parsing: BodyParseDepth,
     ) -> Result<AdmittedRequest<'_>, Refused> {
         let began = Instant::now();
-        self.check_connecting_fields(&route).await?;
-
         let mut request = self.parse(pool, route, parsing, began).await?;
+        self.connecting_fields
+            .check(&request.route, &request.parsed, &self.decoder)
+            .await?;
+
         let client = request.route.client.as_ref();
         if client.is_some_and(|client| client.has_awaited_model) {
             request.queued = began.duration_since(request.route.arrived);
@@ -367,17 +371,6 @@ impl Admitter {
         request.may_fetch = self.is_fetch_enabled && request.parsed.may_fetch().await;
         request.has_kv_transfer = request.parsed.has_kv_transfer().await;
         request.has_capacity = self.flow_control().enabled && request.queue_handle.is_some();
-    }
-
-    async fn check_connecting_fields(&self, route: &RouteRequest) -> Result<(), Refused> {
-        if self.refuses_connecting_fields
-            && let Some(body) = &route.body
-        {
-            // The box keeps this rare future from enlarging that of every request.
-            let reading = SteeringFields::read(&self.decoder, &route.headers, body, route.deadline);
-            Box::pin(reading).await?.refuse_connecting()?;
-        }
-        Ok(())
     }
 
     /// `None` if the request bypasses the queue, such as one that has no body or computes nothing.

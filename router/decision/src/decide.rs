@@ -14,7 +14,10 @@ use router_openai::{Refused, RefusedKind};
 
 use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
 
-pub use cluster_hop::{ClusterHop, LIMITED_HEADER};
+pub use cluster_hop::{
+    ClusterHop, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_OFF, ISOLATION_TENANT,
+    LIMITED_HEADER,
+};
 pub(crate) use routed::host_of;
 pub use routed::{
     KvTransferPlan, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,

@@ -52,8 +52,9 @@ mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClusterHop, Decide, KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER,
-    RANK_HEADERS, Routed, SOURCE_HEADER,
+    ClusterHop, Decide, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_OFF, ISOLATION_TENANT,
+    KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed,
+    SOURCE_HEADER,
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
@@ -71,7 +72,8 @@ pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
 pub use request::{
     ApiKeyRequestLimit, ClientOrigin, KnownClient, REGIONS_HEADER, Requirements, RouteRequest,
-    Subset, SubsetEntry, TokenPrompt, allowed, reads_header, unread_adapter_refusal,
+    Subset, SubsetEntry, TokenPrompt, allowed, computes_nothing, reads_header,
+    unread_adapter_refusal,
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{

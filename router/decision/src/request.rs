@@ -7,6 +7,7 @@ pub(crate) mod prompt_hashes;
 mod requirements;
 mod reuse_limit;
 mod route_request;
+mod salt_gaps;
 mod split;
 mod subset;
 
@@ -47,7 +48,8 @@ const UNCOMPUTED_PATHS: [&str; 5] = [
 ];
 
 /// Whether a request is known to give the model no work. One with an unknown path may be work.
-pub(crate) fn computes_nothing(path: &str) -> bool {
+#[must_use]
+pub fn computes_nothing(path: &str) -> bool {
     let path = plain_path(path);
     let mut known = TOKENIZER_PATHS
         .iter()

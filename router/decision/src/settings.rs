@@ -125,12 +125,12 @@ pub struct PickerSettings {
     /// Send every prompt through a prefill engine. An SGLang decode engine behind a sidecar
     /// then counts as unavailable while no prefill engine works.
     pub always_prefill: bool,
-    /// Forward [client headers that control
-    /// engines](api/gateway.md#headers-and-fields-that-name-other-hosts), such as
-    /// `x-prefiller-host-port`. Enable it if the clients are routers themselves.
+    /// Let clients [steer engines](api/gateway.md#headers-and-fields-that-name-other-hosts) by headers
+    /// and fields such as `kv_transfer_params`. At the gateway, clients may then also name their tenant,
+    /// priority and model in headers. Enable it if all clients are routers or proxies of your own.
     pub trust_clients: bool,
-    /// Reject requests with a field that makes an engine connect to another host, such as
-    /// `kv_transfer_params`.
+    /// Reject fields such as `kv_transfer_params` even with `trust_clients`, and from callers of `Pick`.
+    /// Other clients' requests with such a field are always rejected.
     pub refuse_connecting_fields: bool,
     /// Send each request's [priority](flow-control.md#priority-and-load-shedding) to
     /// vLLM and SGLang, replacing any priority that the client set. The engines must run with

@@ -11,7 +11,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout_at};
 use zstd::stream::write::Decoder;
 
-use crate::Headers;
+use crate::{Headers, Refused, RefusedKind};
 
 /// The longest text that a compressed body may hold.
 const TEXT_BYTES_MAX: usize = 32 << 20;
@@ -31,7 +31,30 @@ pub struct BodyText<'a> {
     pub bytes: Bytes,
     /// The text differs from the body as it was received.
     pub decoded: bool,
+    /// The body is as it was received, because the decoder had no permit.
+    is_postponed: bool,
     _permit: Option<tokio::sync::SemaphorePermit<'a>>,
+}
+
+impl BodyText<'_> {
+    /// Refuses a body that is still compressed, because an engine may decompress it and find unchecked fields.
+    pub fn check_decoded(&self, headers: &Headers) -> Result<(), Refused> {
+        if self.is_postponed {
+            let message = "too many compressed bodies are being read: try again";
+            return Err(Refused::new(RefusedKind::Crowded, message));
+        }
+
+        // SGLang decompresses zstd by a header of its own, and zstd may begin with a skippable frame.
+        let is_compressed = Coding::of(&self.bytes).is_some()
+            || matches!(self.bytes[..], [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
+        if is_compressed || has_unknown_coding(headers) {
+            return Err(Refused::unchecked(&format!(
+                "its content-encoding is not gzip or zstd of at most {} MiB",
+                TEXT_BYTES_MAX >> 20
+            )));
+        }
+        Ok(())
+    }
 }
 
 impl Default for BodyDecoder {
@@ -66,6 +89,7 @@ impl BodyDecoder {
         let unchanged = || BodyText {
             bytes: body.clone(),
             decoded: false,
+            is_postponed: false,
             _permit: None,
         };
 
@@ -81,7 +105,10 @@ impl BodyDecoder {
         };
 
         let Ok(Ok(permit)) = timeout_at(until, self.0.acquire()).await else {
-            return unchanged();
+            return BodyText {
+                is_postponed: true,
+                ..unchanged()
+            };
         };
 
         let raw = body.clone();
@@ -97,6 +124,7 @@ impl BodyDecoder {
             Ok(Ok(bytes)) => BodyText {
                 bytes,
                 decoded: true,
+                is_postponed: false,
                 _permit: Some(permit),
             },
             _ => unchanged(),
@@ -111,12 +139,24 @@ fn begins_as_utf8(body: &[u8]) -> bool {
 
 /// Whether any value of `content-encoding` names another coding than `identity`.
 pub fn is_encoded(headers: &Headers) -> bool {
+    codings(headers).next().is_some()
+}
+
+/// Whether `content-encoding` names a coding other than gzip and zstd. Such a body cannot be told from a plain
+/// one by its first bytes.
+pub fn has_unknown_coding(headers: &Headers) -> bool {
+    codings(headers).any(|name| str::from_utf8(name).ok().and_then(Coding::named).is_none())
+}
+
+fn codings(headers: &Headers) -> impl Iterator<Item = &[u8]> {
+    // Some Java clients put the charset there.
+    const PLAIN: [&[u8]; 4] = [b"", b"identity", b"utf-8", b"utf8"];
+
     let values = headers.get_all("content-encoding");
-    let mut codings = values.flat_map(|value| value.split(|byte| *byte == b','));
-    codings.any(|coding| {
-        let coding = coding.trim_ascii();
-        !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity")
-    })
+    values
+        .flat_map(|value| value.split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .filter(|name| !PLAIN.iter().any(|plain| name.eq_ignore_ascii_case(plain)))
 }
 
 /// RFC 9659 limits the window of `content-encoding: zstd` to 8 MiB.

@@ -8,12 +8,13 @@
 //! |---|---|---|
 //! | classify the path, keep the headers | [`ApiPath`], [`Headers`] | `request`, `headers` |
 //! | decompress the body | [`BodyDecoder`] | `encoding` |
-//! | check what the client tells an engine | [`SteeringFields`] | `request` |
+//! | check what the client tells an engine | [`SteeringFields`], [`connecting_field_in`] | `request` |
+//! | set a field that the client must not choose | [`with_member`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
 //! | refuse the request | [`Refused`], [`RefusalResponse`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodyBuilder`] | `transfer_bodies` |
 //! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`Joiner`] | `response` |
-//! | follow the response | [`ResponseTap`], [`ChunkProgressSignal`], [`ModelNameRestorer`] | `response` |
+//! | follow the response | [`ResponseTap`], [`ChunkProgressSignal`], [`ModelNameRestorer`], [`ObjectIdSuffixer`] | `response` |
 //! | judge its end | [`End`] | `response` |
 
 mod encoding;
@@ -24,10 +25,13 @@ mod response;
 mod text;
 mod transfer_bodies;
 
-pub use encoding::{BodyDecoder, BodyText, is_encoded, parse_body};
+pub use encoding::{BodyDecoder, BodyText, has_unknown_coding, is_encoded, parse_body};
 pub use headers::{CLIENT_HEADER, Headers};
 pub use refusal::{RESERVE, RefusalResponse, Refused, RefusedKind};
 pub use request::body::{BodyError, BodyFields, BodyMemberName, ChatMessageSpan};
+pub use request::connecting::connecting_field_in;
+pub use request::lenient::is_object;
+pub use request::member::with_member;
 pub use request::multimodal::{
     MULTIMODAL_ITEM_BYTES, MultimodalItemWithUuid, text_bytes, with_hashed_multimodal_data,
 };
@@ -39,6 +43,7 @@ pub use response::end::{End, ResponseFault};
 pub use response::first_events::{ChunkProgressSignal, is_abort_without_output};
 pub use response::halves::{Joiner, PREFILL_BYTES_MAX, PrefillResponseFields, TooLongToJoin};
 pub use response::model_name::ModelNameRestorer;
+pub use response::object_ids::ObjectIdSuffixer;
 pub use response::sse::has_only_comments;
 pub use response::tap::ResponseTap;
 pub use response::usage::Usage;

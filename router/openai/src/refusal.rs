@@ -33,6 +33,12 @@ pub struct Refused {
 }
 
 impl Refused {
+    /// For a body whose fields an engine may be able to read, although they cannot be checked here.
+    pub(crate) fn unchecked(why: &str) -> Self {
+        let message = format!("the body must be checked here, and {why}: send plain JSON");
+        Self::new(RefusedKind::BadRequest, message)
+    }
+
     pub fn new(kind: RefusedKind, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { kind, message }

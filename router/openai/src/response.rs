@@ -5,6 +5,7 @@ pub(crate) mod first_events;
 pub(crate) mod halves;
 mod last_events;
 pub(crate) mod model_name;
+pub(crate) mod object_ids;
 pub(crate) mod sse;
 pub(crate) mod tap;
 pub(crate) mod usage;

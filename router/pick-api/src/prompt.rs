@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
-    KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
+    ClientOrigin, KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
 };
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, PoolSnapshot};
@@ -152,6 +152,7 @@ impl PickPrompt {
                 tenant: TenantHash(stable_hash(&fields.tenant.as_str())),
                 priority: fields.priority,
                 tenant_name: (!fields.tenant.is_empty()).then(|| fields.tenant.as_str().into()),
+                origin: ClientOrigin::Scheduler,
                 ..KnownClient::default()
             }),
             arrived,

@@ -102,8 +102,8 @@ fn account_of(route: &RouteRequest, snapshot: &PoolSnapshot) -> LimitAccount {
     };
 
     // A client with a key of its own is not believed. A caller without a key names its tenant itself anyway.
-    let is_forwarded =
-        route.headers.get(HOP_HEADER).is_some() && origin != Some(ClientOrigin::Direct);
+    let is_own_client = matches!(origin, Some(ClientOrigin::Direct | ClientOrigin::Scheduler));
+    let is_forwarded = route.headers.get(HOP_HEADER).is_some() && !is_own_client;
 
     if is_forwarded && !snapshot.peers.is_empty() {
         account.for_forwarded_requests()

@@ -16,6 +16,17 @@ use crate::{ClientOrigin, KnownClient, REGIONS_HEADER};
 /// `true` if a request counts against a limit in the cluster where it entered. Only a peer's key is believed.
 pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
 
+/// How the cluster where a request entered has kept it apart from other tenants.
+pub const ISOLATION_HEADER: &str = "x-kvatlas-isolation";
+
+/// The value of [`ISOLATION_HEADER`] for a request whose salt and ids are as its client sent them. The peer must
+/// not believe these, although the request has a peer's key.
+pub const ISOLATION_OFF: &str = "off";
+
+/// The values for a request that has been isolated, with and without a tenant's salt.
+pub const ISOLATION_TENANT: &str = "tenant";
+pub const ISOLATION_NO_TENANT: &str = "no-tenant";
+
 #[derive(Debug, Clone)]
 pub struct ClusterHop {
     pub(crate) tenant: TenantHash,
@@ -37,6 +48,7 @@ impl ClusterHop {
         let client = format!("{:x} {}", self.tenant.0, self.priority);
         let mut headers = vec![(HOP_HEADER, reached.to_string()), (CLIENT_HEADER, client)];
         headers.push((LIMITED_HEADER, self.is_limited.to_string()));
+        headers.push((ISOLATION_HEADER, ISOLATION_OFF.to_owned()));
         headers.extend(self.objective.map(TtftObjective::header));
 
         // A peer that does not know its own region would refuse every confined request.

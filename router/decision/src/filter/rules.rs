@@ -45,7 +45,7 @@ pub(super) fn decode_engines<'a>(
 ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
     let mut eligible = permitted(&snapshot.engines, requirements);
     if eligible.len() < snapshot.engines.len() {
-        check_adapter_has_engine(&eligible, snapshot, requirements)?;
+        check_model_has_engine(&eligible, snapshot, requirements)?;
     }
     if eligible.is_empty() {
         return Err(no_endpoint(&snapshot.view));
@@ -147,9 +147,9 @@ fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, snapshot: &PoolSnapshot) 
     }
 }
 
-/// Refuses a request for an adapter whose engines cannot apply it. An engine of another model must not get the
-/// request instead, because some kinds answer under any name.
-fn check_adapter_has_engine(
+/// Refuses a request whose model's engines cannot apply its adapter or its salt. An engine of another model must
+/// not get the request instead, because some kinds answer under any name.
+fn check_model_has_engine(
     permitted: &[&Arc<Engine>],
     snapshot: &PoolSnapshot,
     requirements: &Requirements,
@@ -163,8 +163,8 @@ fn check_adapter_has_engine(
         .engines
         .iter()
         .filter(|engine| permitted.is_empty() || engine.lists(model) == Some(true))
-        .find_map(|engine| requirements.adapter_obstacle_at(engine));
-    obstacle.map_or(Ok(()), |obstacle| Err(obstacle.refusal(model)))
+        .find_map(|engine| requirements.obstacle_at(engine));
+    obstacle.map_or(Ok(()), Err)
 }
 
 /// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.

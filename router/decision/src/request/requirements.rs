@@ -12,18 +12,19 @@
 
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine};
-use router_openai::{ApiPath, Headers, RESERVE};
+use router_openai::{ApiPath, Headers, RESERVE, Refused};
 
-use crate::RouteRequest;
-use crate::request::engine_naming::{AdapterObstacle, EngineNaming};
+use crate::request::engine_naming::EngineNaming;
+use crate::request::salt_gaps::RouteWithSaltGap;
 use crate::request::{AddressSet, ParsedRequest};
+use crate::{ISOLATION_HEADER, RouteRequest};
 
 /// The regions in which a request may be served, with commas between them. If the header stands
 /// several times, a region must be in each.
 pub const REGIONS_HEADER: &str = "x-kvatlas-regions";
 
 /// The headers from which requirements are read.
-pub(super) const HEADERS: [&str; 2] = [HOP_HEADER, REGIONS_HEADER];
+pub(super) const HEADERS: [&str; 3] = [HOP_HEADER, ISOLATION_HEADER, REGIONS_HEADER];
 
 /// The last parts of the paths that end a sleep or a pause.
 pub(super) const WAKING_PATHS: [&str; 4] = [
@@ -42,6 +43,7 @@ pub struct Requirements {
     /// The target model; empty where none was read.
     pub(crate) model: String,
     engine_naming: EngineNaming,
+    salt_gap: Option<RouteWithSaltGap>,
     subset: AddressSet,
     pub(crate) clusters: AllowedClusters,
     pub(crate) purpose: Purpose,
@@ -72,6 +74,7 @@ impl Requirements {
             pool,
             model: parsed.target_model().to_owned(),
             engine_naming: EngineNaming::of(route, parsed),
+            salt_gap: RouteWithSaltGap::of(route),
             subset: AddressSet::of(&route.subset),
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
@@ -93,7 +96,14 @@ impl Requirements {
     /// so `filter/clusters.rs` checks them.
     #[must_use]
     pub fn permits(&self, engine: &Engine) -> bool {
-        self.subset.contains(engine.id.address) && self.adapter_obstacle_at(engine).is_none()
+        self.subset.contains(engine.id.address)
+            && self
+                .engine_naming
+                .obstacle_at(engine, &self.model)
+                .is_none()
+            && !self
+                .salt_gap
+                .is_some_and(|route| route.drops_salt_at(engine))
     }
 
     /// The name that a permitted engine must be sent, if it differs from the target model's.
@@ -102,8 +112,14 @@ impl Requirements {
         self.engine_naming.name_at(engine, &self.model)
     }
 
-    pub(crate) fn adapter_obstacle_at(&self, engine: &Engine) -> Option<AdapterObstacle> {
-        self.engine_naming.obstacle_at(engine, &self.model)
+    /// Why the engine cannot apply the request's adapter or its salt.
+    pub(crate) fn obstacle_at(&self, engine: &Engine) -> Option<Refused> {
+        if let Some(obstacle) = self.engine_naming.obstacle_at(engine, &self.model) {
+            return Some(obstacle.refusal(&self.model));
+        }
+
+        let route = self.salt_gap.filter(|route| route.drops_salt_at(engine))?;
+        Some(route.refusal())
     }
 
     /// Clients choose the sizes of some fields, so a cache must count them.
@@ -112,6 +128,7 @@ impl Requirements {
             pool: _,
             model,
             engine_naming: _,
+            salt_gap: _,
             subset,
             clusters,
             purpose: _,

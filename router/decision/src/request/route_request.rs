@@ -98,6 +98,8 @@ pub enum ClientOrigin {
     Peer,
     /// The same, and the peer counts the request against a limit.
     PeerWithLimit,
+    /// A scheduler has named the client, and sends the request itself.
+    Scheduler,
 }
 
 /// An API key's own limit.

@@ -26,6 +26,7 @@ mod renderings;
 mod requesters;
 mod requests;
 mod revisions;
+mod salt_gaps;
 mod scorer_double;
 mod scorers;
 mod sources;

@@ -280,39 +280,91 @@ async fn routing_prefers_engines_that_list_the_model_with_enough_context() {
     assert_eq!(away.kind, RefusedKind::NoEndpoint);
 }
 
+fn trusting(trust_clients: bool, refuse_connecting_fields: bool) -> Picker {
+    let settings = PickerSettings {
+        trust_clients,
+        refuse_connecting_fields,
+        ..Default::default()
+    };
+    Picker::with(pool(Strategy::LoadOnly, &[A]), &[], settings)
+}
+
 #[tokio::test]
-async fn kv_transfer_headers_and_fields_from_clients_follow_the_trust_settings() {
-    let picker = |trust_clients, refuse_connecting_fields| {
-        let settings = PickerSettings {
-            trust_clients,
-            refuse_connecting_fields,
-            ..Default::default()
-        };
-        Picker::with(pool(Strategy::LoadOnly, &["10.0.0.1:8000"]), &[], settings)
-    };
+async fn kv_transfer_header_is_removed_unless_clients_are_trusted() {
     let header = "x-kv-cache-source-host-port";
-    let steering = || router_decision::RouteRequest {
-        headers: Headers::new([(header.to_owned(), "192.0.2.1:1")]),
-        ..post("/generate", r#"{"bootstrap_host":"192.0.2.1"}"#)
-    };
     let removed = async |picker: Picker| {
-        picker
-            .route(steering())
-            .await
-            .expect("routed")
-            .remove_headers
+        let mut asked = chat();
+        asked.headers.set(header, "192.0.2.1:1".to_owned());
+        picker.route(asked).await.expect("routed").remove_headers
     };
 
-    assert_eq!(removed(picker(false, false)).await, [header]);
-    assert!(removed(picker(true, false)).await.is_empty());
+    assert_eq!(removed(trusting(false, false)).await, [header]);
+    assert!(removed(trusting(true, false)).await.is_empty());
+}
 
-    let strict = picker(false, true);
-    for asked in [steering(), packed("zstd", steering())] {
-        let refused = strict.route(asked).await.err().expect("refused");
-        assert!(refused.message.contains("`bootstrap_host`"), "{refused}");
+#[tokio::test]
+async fn connecting_field_is_refused_on_any_path_unless_clients_are_trusted() {
+    let body = r#"{"bootstrap_host":"192.0.2.1"}"#;
+    let steering = || {
+        [
+            post("/v1/completions", body),
+            post("/v1/a_route_of_next_year", body),
+            post("", body),
+            post("/generate", r#"{"n":NaN,"bootstrap_host":"192.0.2.1"}"#),
+            packed("zstd", post("/generate", body)),
+            packed("gzip", post("/invocations", body)),
+        ]
+    };
+
+    for picker in [trusting(false, false), trusting(true, true)] {
+        for asked in steering() {
+            let (kind, message) = refused(&picker, asked).await;
+            assert_eq!(kind, RefusedKind::Forbidden, "{message}");
+            assert!(message.contains("`bootstrap_host`"), "{message}");
+            assert!(message.contains("`epp.trust_clients`"), "{message}");
+        }
     }
-    assert!(strict.route(chat()).await.is_ok());
 
+    let picker = trusting(true, false);
+    for asked in steering() {
+        assert!(picker.route(asked).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn connecting_field_is_allowed_from_a_scheduler() {
+    let of_scheduler = || router_decision::RouteRequest {
+        client: Some(router_decision::KnownClient {
+            origin: router_decision::ClientOrigin::Scheduler,
+            ..Default::default()
+        }),
+        ..post("/v1/completions", r#"{"kv_transfer_params":{}}"#)
+    };
+
+    assert!(trusting(false, false).route(of_scheduler()).await.is_ok());
+    assert!(trusting(false, true).route(of_scheduler()).await.is_err());
+}
+
+#[tokio::test]
+async fn unknown_content_encoding_is_refused_unless_clients_are_trusted() {
+    let labelled = |coding: &str| {
+        let mut asked = chat();
+        asked.headers.set("content-encoding", coding.to_owned());
+        asked
+    };
+
+    let strict = trusting(false, false);
+    let (kind, message) = refused(&strict, labelled("br")).await;
+    assert_eq!(kind, RefusedKind::BadRequest);
+    assert!(message.contains("`epp.trust_clients`"), "{message}");
+
+    assert!(strict.route(labelled("UTF-8")).await.is_ok());
+    assert!(trusting(true, false).route(labelled("br")).await.is_ok());
+}
+
+#[tokio::test]
+async fn path_with_a_control_character_is_refused() {
+    let strict = trusting(false, false);
     let refused = strict.route(post("/v1/chat/completions%0A", "{}")).await;
     assert_eq!(
         refused.err().map(|it| it.kind),

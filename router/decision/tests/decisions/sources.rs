@@ -193,7 +193,10 @@ async fn kv_source_is_omitted_where_a_fetch_cannot_work() {
         (true, [holding(HOLDER, 0), sized(16)], batch, false),
         (true, [holding(HOLDER, 0), sized(16)], echo, false),
     ] {
-        let change = |it: &mut PickerSettings| it.fetch.enabled = enabled;
+        let change = |it: &mut PickerSettings| {
+            it.fetch.enabled = enabled;
+            it.trust_clients = true;
+        };
         let (picker, _scorer) = fetching(view(&[HOLDER, IDLE], &[]), held.to_vec(), change).await;
         queue(&picker, HOLDER, 50);
 

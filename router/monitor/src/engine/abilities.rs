@@ -109,6 +109,12 @@ impl Engine {
         })
     }
 
+    /// False if the engine's version is unknown.
+    pub fn is_older_than(&self, release: EngineRelease) -> bool {
+        let own = self.reported(|identity| EngineRelease::of(identity.version.as_ref()?));
+        own.is_some_and(|own| own < release)
+    }
+
     /// Takes the identity of an engine that is not polled.
     pub fn identified(&self, identity: EngineIdentity) {
         let mut process = self.process.lock();

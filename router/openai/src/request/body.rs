@@ -112,6 +112,8 @@ pub struct BodyFields {
     /// `None` where it is missing, null or empty.
     pub model: Option<String>,
     values: Values,
+    /// A field that makes an engine connect to another host.
+    pub connecting: Option<&'static str>,
     /// The position behind the opening brace.
     members_start: usize,
     /// Strings that are [multimodal data](crate::request::multimodal), without their quotes.
@@ -254,6 +256,7 @@ impl BodyFields {
         Ok(Self {
             model,
             values: members.values,
+            connecting: scanned.connecting,
             members_start: before_object + 1,
             multimodal_data: scanned.multimodal_data,
             has_multimodal_parts: scanned.has_multimodal_parts,

@@ -1,17 +1,15 @@
 //! The headers and fields by which a client could steer the picker or an engine.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::encoding::{BodyDecoder, Coding, is_encoded, parse_body};
-use crate::request::body::{string_end, value_after_key};
+use crate::encoding::{BodyDecoder, parse_body};
 use crate::request::keep_alive::unloads_model;
-use crate::{CLIENT_HEADER, Headers, Refused, RefusedKind};
+use crate::request::lenient::{Key, is_object, visit_keys};
+use crate::{CLIENT_HEADER, Headers, Refused};
 
-/// The headers that name tenant, priority and model. A key with attributes overrules them.
+/// The headers that name tenant, priority and model. Our gateway reads them only from trusted clients.
 pub const CLAIM_HEADERS: [&str; 6] = [
     "x-gateway-inference-fairness-id",
     "x-gateway-inference-objective",
@@ -45,23 +43,11 @@ const CONNECTING_HEADERS: [&str; 8] = [
     "x-sgl-supernode-peer",
 ];
 
-/// Fields that do the same at vLLM, SGLang and TensorRT-LLM. Some routes have them in an inner object.
-const CONNECTING_FIELDS: [&str; 5] = [
-    "bootstrap_host",
-    "disaggregated_params",
-    "ec_transfer_params",
-    "kv_transfer_params",
-    "supernode_peer",
-];
-
 /// Fields beside `model` that select an adapter.
 const ADAPTER_FIELDS: [&str; 2] = ["lora_path", "lora_request"];
 
 /// The most models and adapters that one body may name.
 const MODELS_MAX: usize = 16;
-
-/// The longest name of a field above, with every letter escaped.
-const FIELD_BYTES_MAX: usize = 128;
 
 /// Headers for the picker, not for the engine.
 pub fn control_headers() -> impl Iterator<Item = &'static str> {
@@ -89,8 +75,6 @@ pub struct SteeringFields {
     pub lacks_model: bool,
     /// Ollama would unload the model when the request ends.
     pub unloads_model: bool,
-    /// A field that makes the engine connect somewhere.
-    connecting: Option<&'static str>,
 }
 
 impl SteeringFields {
@@ -102,121 +86,51 @@ impl SteeringFields {
         until: Instant,
     ) -> Result<Self, Refused> {
         let text = decoder.read(headers, body, until).await;
-        if !text.decoded && (is_encoded(headers) || Coding::of(body).is_some()) {
-            return Err(unchecked("its encoding cannot be read"));
-        }
+        text.check_decoded(headers)?;
         parse_body(&text.bytes, Self::of).await
     }
 
-    /// Scans for names instead of parsing, because Python also accepts `NaN` and lone surrogates.
     fn of(json: &[u8]) -> Result<Self, Refused> {
         let mut found = Self::default();
-
-        // UTF-32, which Python reads, has zeros and a byte order mark before its first brace.
-        let is_leading = |byte: &&u8| matches!(byte, 0..=b' ' | 0xef | 0xbb | 0xbf | 0xfe | 0xff);
-        if json.iter().find(|byte| !is_leading(byte)) != Some(&b'{') {
-            return Ok(found);
-        }
-        if json.iter().take(4).any(|byte| *byte == 0) {
-            return Err(unchecked("it is not in UTF-8 or UTF-16"));
-        }
-
-        found.lacks_model = true;
-        let mut depth = 0_usize;
-        let mut position = 0;
-        while let Some(byte) = json.get(position) {
-            match byte {
-                b'{' | b'[' => depth += 1,
-                b'}' | b']' => depth = depth.saturating_sub(1),
-                b'"' => {
-                    let start = position;
-                    position = string_end(json, start + 1);
-                    if position - start < FIELD_BYTES_MAX
-                        && let Some(value) = value_after_key(json, position)
-                    {
-                        found.note(&json[start..=position], value, depth)?;
-                    }
-                }
-                _ => {}
-            }
-            position += 1;
+        if is_object(json)? {
+            found.lacks_model = true;
+            visit_keys(json, |key| found.note(&key))?;
         }
         Ok(found)
     }
 
-    /// `name` has its quotes, and `value` goes on to the end of the body.
-    fn note(&mut self, name: &[u8], value: &[u8], depth: usize) -> Result<(), Refused> {
-        if value.starts_with(b"null") || value.starts_with(b"\"\"") {
+    fn note(&mut self, key: &Key<'_>) -> Result<(), Refused> {
+        if !key.has_value() {
             return Ok(());
         }
-        let name: Cow<'_, str> = serde_json::from_slice(name).unwrap_or_default();
+        let name = key.name();
+        let is_top_level = key.depth == 1;
 
-        if self.connecting.is_none() {
-            self.connecting = CONNECTING_FIELDS.into_iter().find(|field| *field == name);
-        }
-        if depth == 1 && name == "model" {
+        if is_top_level && name == "model" {
             self.lacks_model = false;
         }
 
         // Ollama ignores the case of names, and takes the Kelvin sign for a k.
-        if depth == 1 && name.to_lowercase() == "keep_alive" {
-            self.unloads_model |= unloads_model(value);
+        if is_top_level && name.to_lowercase() == "keep_alive" {
+            self.unloads_model |= unloads_model(key.value);
         }
-        if (depth == 1 && name.eq_ignore_ascii_case("model")) || ADAPTER_FIELDS.contains(&&*name) {
-            match String::deserialize(&mut serde_json::Deserializer::from_slice(value)) {
+        if (is_top_level && name.eq_ignore_ascii_case("model")) || ADAPTER_FIELDS.contains(&&*name)
+        {
+            match String::deserialize(&mut serde_json::Deserializer::from_slice(key.value)) {
                 Ok(model) if self.models.len() < MODELS_MAX => self.models.push(model),
-                _ => return Err(unchecked(&format!("`{name}` is not the name of one model"))),
+                _ => {
+                    let why = format!("`{name}` is not the name of one model");
+                    return Err(Refused::unchecked(&why));
+                }
             }
         }
         Ok(())
     }
-
-    /// Refuses a body with a field that makes an engine connect to another host.
-    pub fn refuse_connecting(&self) -> Result<(), Refused> {
-        let Some(field) = self.connecting else {
-            return Ok(());
-        };
-
-        let message = format!(
-            "the field `{field}` makes an engine connect to another host, which \
-             `epp.refuse_connecting_fields` forbids: leave it out"
-        );
-        Err(Refused::new(RefusedKind::Forbidden, message))
-    }
-}
-
-fn unchecked(why: &str) -> Refused {
-    let message = format!("the body must be checked here, and {why}: send plain JSON");
-    Refused::new(RefusedKind::BadRequest, message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn kv_transfer_field_is_detected_when_escaped_nested_or_repeated() {
-        let found = |body: &str| SteeringFields::of(body.as_bytes()).unwrap().connecting;
-
-        for body in [
-            r#"{"kv_transfer_params":{"remote_host":"a"}}"#,
-            r#" {"x":NaN, "y":"\ud800", "kv\u005ftransfer_params" : {}}"#,
-            r#"{"vllm_xargs":{"kv_transfer_params":{}}}"#,
-            r#"{"kv_transfer_params":null,"kv_transfer_params":{}}"#,
-        ] {
-            assert_eq!(found(body), Some("kv_transfer_params"), "{body}");
-        }
-
-        for body in [
-            r#"{"bootstrap_host":null}"#,
-            r#"{"prompt":"say \"bootstrap_host\": 1","stop":["bootstrap_host"]}"#,
-            r#"--form "bootstrap_host": 1"#,
-            r#"{"cut"#,
-            "",
-        ] {
-            assert_eq!(found(body), None, "{body}");
-        }
-    }
 
     #[test]
     fn a_keep_alive_that_unloads_is_found_in_every_spelling() {

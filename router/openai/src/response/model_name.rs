@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use memchr::memchr;
 
-use crate::response::usage::media_type;
+use crate::response::usage::is_plain_json;
 
 /// Replaces the engine's name wherever it is the value of a key `model`. Generated text stays as it
 /// is: quotes within a JSON string are escaped.
@@ -33,14 +33,7 @@ impl ModelNameRestorer {
     /// `None` if the response's body cannot be read here, and passes as it is. `header` gives a
     /// header of the response by its name.
     pub fn for_response<'h>(self, header: impl Fn(&str) -> Option<&'h str>) -> Option<Self> {
-        let kind = media_type(header("content-type"));
-        let is_read = ["application/json", "text/event-stream"]
-            .iter()
-            .any(|known| kind.eq_ignore_ascii_case(known));
-
-        let encoding = header("content-encoding").unwrap_or("identity");
-        let is_plain = encoding.trim().eq_ignore_ascii_case("identity");
-        (is_read && is_plain).then_some(self)
+        is_plain_json(header).then_some(self)
     }
 
     /// Rewrites the next part of the body. Unless `is_last`, holds back an end that may be the

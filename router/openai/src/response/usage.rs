@@ -30,6 +30,17 @@ pub(super) fn media_type(kind: Option<&str>) -> &str {
     kind.unwrap_or_default().trim()
 }
 
+/// Whether a response is JSON or an event stream, without a content encoding.
+pub(super) fn is_plain_json<'h>(header: impl Fn(&str) -> Option<&'h str>) -> bool {
+    let kind = media_type(header("content-type"));
+    let is_json = ["application/json", "text/event-stream"]
+        .iter()
+        .any(|known| kind.eq_ignore_ascii_case(known));
+
+    let encoding = header("content-encoding").unwrap_or("identity");
+    is_json && encoding.trim().eq_ignore_ascii_case("identity")
+}
+
 /// The end of a body.
 #[derive(Default)]
 pub(super) struct BodyTail {

@@ -1,11 +1,13 @@
-//! Scans a body once, assuming valid JSON, to find multimodal items and the first chat messages. It
-//! also rejects nesting and numbers that JSON allows but engines' parsers do not.
+//! Scans a body once, assuming valid JSON, to find multimodal items, the first chat messages and fields
+//! that name a host. It also rejects nesting and numbers that JSON allows but engines' parsers do not.
 
 use std::ops::Range;
 
 use memchr::{memchr, memchr2, memmem};
 
 use super::{BodyError, DEPTH_MAX};
+use crate::request::connecting;
+use crate::request::lenient::Key;
 use crate::request::multimodal::{
     MULTIMODAL_ITEM_BYTES, MultimodalItemWithUuid, is_multimodal_data,
 };
@@ -35,6 +37,7 @@ const CACHE_CONTROL_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct BodyScanResult {
+    pub(super) connecting: Option<&'static str>,
     pub(super) multimodal_data: Vec<Range<usize>>,
     pub(super) has_multimodal_parts: bool,
     pub(super) multimodal_types: Vec<usize>,
@@ -72,6 +75,12 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
         match byte {
             b'"' => {
                 let string = position + 1..string_end(json, position + 1);
+                if depth <= connecting::DEPTH_MAX
+                    && let Some(key) = Key::at(json, position, string.end, depth)
+                {
+                    found.connecting = found.connecting.or_else(|| key.connecting_field());
+                }
+
                 position = string.end;
                 match &json[string.clone()] {
                     b"user" if depth == MESSAGE_DEPTH => {
