@@ -50,11 +50,10 @@ other pods, and DNS names a new pod up to 30 s late. So it lists everybody where
 {{- if and (hasKey .ports "events") $policy.enabled (not $isDecided) }}
 {{- /* Istio's sidecar forwards from this address. */}}
 {{- $senders := list "127.0.0.6" }}
-{{- $areUnknown := include "kvatlas.enginesJoinByThemselves" .root }}
 {{- range $policy.engines }}
-{{- with .ipBlock }}{{ $senders = append $senders .cidr }}{{ else }}{{ $areUnknown = true }}{{ end }}
+{{- with .ipBlock }}{{ $senders = append $senders .cidr }}{{ end }}
 {{- end }}
-{{- $_ := set $lists "events" (empty $areUnknown | ternary $senders $everybody) }}
+{{- $_ := set $lists "events" (include "kvatlas.hasUnknownSenders" .root | empty | ternary $senders $everybody) }}
 {{- end }}
 
 {{- $own := include "kvatlas.ownNetworks" .root | fromJson }}
@@ -93,8 +92,9 @@ other pods, and DNS names a new pod up to 30 s late. So it lists everybody where
 {{- $key }}
 {{- end }}
 
-{{/* Not empty if engines publish KV events without being in a pool that every ingestor knows. */}}
-{{- define "kvatlas.enginesJoinByThemselves" -}}
+{{/* Not empty if pods publish KV events without being in a pool that every ingestor knows. */}}
+{{- define "kvatlas.hasUnknownSenders" -}}
+{{- range .Values.networkPolicy.engines }}{{ if not .ipBlock }}true{{ end }}{{ end }}
 {{- if toJson ((.Values.config).epp).endpoints | regexMatch `"(announced|candidates)"` }}true{{ end }}
 {{- end }}
 

@@ -94,6 +94,10 @@
 {{- if and (toJson ((.Values.config).epp).endpoints | contains `"announced"`) (not .Values.networkPolicy.enabled) (not $networks.events) }}
 {{- fail "config.epp.endpoints has `announced`, so whoever sends KV events would get prompts; list the engines' networks in config.access.networks.events, or set networkPolicy.enabled=true" }}
 {{- end }}
+{{- $admitsNamespace := and .Values.networkPolicy.enabled (not .Values.modelServers.matchLabels) (not (include "kvatlas.isGlobal" .)) }}
+{{- if and $admitsNamespace (include "kvatlas.hasUnknownSenders" .) (not $networks.events) }}
+{{- fail "KV events come from outside the pool, so every pod of the namespace could speak for an engine; set modelServers.matchLabels to the engines' labels, or list the senders' networks in config.access.networks.events" }}
+{{- end }}
 
 {{- $stores := include "kvatlas.stores" . | fromJsonArray }}
 {{- if .Values.stores }}

@@ -97,6 +97,23 @@ fn chart_admits_further_event_senders_only_behind_its_network_policy() {
     assert!(refusal.contains("networks.events"), "{refusal}");
 }
 
+/// Without the engines' labels, the policy's rule for events selects every pod.
+#[test]
+fn chart_does_not_open_the_event_port_to_a_whole_namespace() {
+    let without_labels = "pool.create=false,modelServers.matchLabels=null";
+
+    for senders in [
+        "config.epp.endpoints={announced}",
+        "networkPolicy.engines[0].podSelector.matchLabels.app=relay",
+    ] {
+        let refusal = install(&[without_labels, senders]).unwrap_err();
+        assert!(refusal.contains("every pod of the namespace"), "{refusal}");
+
+        let listed = "config.access.networks.events={10.0.0.0/8}";
+        install(&[without_labels, senders, listed]).unwrap();
+    }
+}
+
 /// A pod of 0.6.0 that restarts during an upgrade refuses a ConfigMap with the setting.
 #[test]
 fn chart_passes_the_operators_networks_as_flags_in_place_of_its_own() {
