@@ -1,5 +1,5 @@
-//! Escapes control characters in names from engines and clients, so that printing or logging a name
-//! cannot inject terminal commands.
+//! Escapes names from engines and clients, so that a printed or logged name cannot inject commands
+//! into a terminal or a shell.
 
 use std::fmt;
 
@@ -20,6 +20,14 @@ pub fn escaped(text: &str) -> String {
     output
 }
 
+/// The name as one word of a command that an operator may paste into a shell.
+#[must_use]
+pub fn shell_word(name: &str) -> String {
+    // Quoting fails only for a zero byte, and that is escaped.
+    let name = escaped(name);
+    shlex::try_quote(&name).unwrap_or_default().into_owned()
+}
+
 /// Formats the fields of the text log as usual, but [`escaped`].
 pub(crate) struct EscapingLogFormatter;
 
@@ -32,5 +40,34 @@ impl<'writer> FormatFields<'writer> for EscapingLogFormatter {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&escaped(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_word_reaches_a_command_as_one_unchanged_argument() {
+        for name in [
+            "q;echo a",
+            "$(echo a)",
+            "`echo a`",
+            "it's \"q\"",
+            "*",
+            "[::1]:80",
+            "\\",
+            "",
+        ] {
+            let script = format!("printf '<%s>' {}", shell_word(name));
+            let output = std::process::Command::new("sh")
+                .args(["-c", &script])
+                .output();
+
+            assert_eq!(output.unwrap().stdout, format!("<{name}>").as_bytes());
+        }
+
+        assert_eq!(shell_word("eu/10.0.0.1:8000"), "eu/10.0.0.1:8000");
+        assert!(!shell_word("a\n\0\u{1b}b").contains(char::is_control));
     }
 }

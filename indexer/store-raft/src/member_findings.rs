@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::BoxFuture;
 use indexer_store::WITH_TLS;
@@ -54,7 +55,7 @@ fn unjoined_peers(store: &RaftStore, status: &ClusterStatus) -> Vec<Finding> {
         }
 
         let (seen, first_step) = if node.machine.was_removed(id) {
-            let join = join_command(&format!("{id}={address}"), status);
+            let join = join_command(&format!("{id}={}", shell_word(&address)), status);
             (
                 "it was removed from the store",
                 format!("start the node, and run {join}"),
@@ -213,7 +214,7 @@ fn few_voters(status: &ClusterStatus) -> Option<Finding> {
     let fix = match status.nodes.iter().find(|member| !member.voter) {
         Some(learner) => format!(
             "once node {id} has caught up, run `kvatlas store promote {id} --at {}` {WITH_TLS}",
-            present_address(status),
+            shell_word(present_address(status)),
             id = learner.node_id
         ),
         None => format!(
@@ -233,7 +234,7 @@ fn few_voters(status: &ClusterStatus) -> Option<Finding> {
 }
 
 fn join_command(node: &str, status: &ClusterStatus) -> String {
-    let at = present_address(status);
+    let at = shell_word(present_address(status));
     format!("`kvatlas store join --node {node} --at {at}` {WITH_TLS}")
 }
 
@@ -357,14 +358,14 @@ fn majority_fix(status: &ClusterStatus, down: &[NodeId]) -> String {
         format!(
             "start the nodes that are down. If they have moved, run `kvatlas store update --node \
              ID=HOST:PORT --at {}` for each {WITH_TLS}. Only if they are lost for good,",
-            present_address(status)
+            shell_word(present_address(status))
         )
     };
     format!(
         "{first_step} stop node {id}, run `kvatlas store recover --from DIR --data NEW_DIR --node-id \
          {id} --advertise {}`, start it with NEW_DIR, and then the others with empty directories. On \
          Kubernetes, follow docs/guides/operate/backup.md#recover-from-a-lost-quorum instead",
-        node.address,
+        shell_word(&node.address),
         id = node.node_id
     )
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use common_server::escape::shell_word;
 use scorer_analytics::{
     CacheHitsOfBasis, CacheMissCauseReport, EngineReportedHitTotals, ModelSavings, RequesterShare,
     Savings, span,
@@ -177,9 +178,11 @@ fn lines_of_cause(cause: &CacheMissCauseReport) -> Vec<String> {
         }
     }
 
+    // Clients choose the ids, and one that begins with `-` would be read as a flag.
     if let Some(id) = &cause.example
-        && is_shell_word(id)
+        && !id.starts_with('-')
     {
+        let id = shell_word(id);
         lines.push(format!("        For example: kvatlas why {id}"));
     }
     lines
@@ -191,13 +194,6 @@ fn shares(requesters: &[RequesterShare]) -> String {
         .map(|requester| format!("{} {}", requester.name, percent(requester.share)))
         .collect();
     parts.join(", ")
-}
-
-/// Clients choose the ids, and operators paste the example's command.
-fn is_shell_word(id: &str) -> bool {
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "-_.:/".contains(character);
-    !id.starts_with('-') && id.chars().all(is_plain)
 }
 
 fn of_events(sums: &ModelSavings) -> String {
@@ -286,6 +282,7 @@ Too few.
         For example: kvatlas why r-1
   0.0%  0 tokens computed: new
         \u{1b}[2J
+        For example: kvatlas why 'r;date'
 
 Engines computed 800 tokens according to their KV events, including replies and other clients' requests.
  10.0%  80 tokens while another engine held them

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
+use common_server::escape::shell_word;
 use proto_model::engine::{BlockHashExtras, EngineHasher, HashAlgorithm, HashRules};
 use proto_model::{EngineHash, LocalHash, Publisher, TokenId};
 
@@ -97,7 +98,7 @@ impl HashSettingsProbe {
         let rules = hashers.iter().find(fits)?.rules();
 
         let seed = match &rules.seed {
-            Some(seed) => format!("PYTHONHASHSEED={seed}"),
+            Some(seed) => format!("PYTHONHASHSEED={}", shell_word(seed)),
             None => "PYTHONHASHSEED unset".to_owned(),
         };
         Some(format!(

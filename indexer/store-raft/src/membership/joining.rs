@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use common_server::escape::shell_word;
 use indexer_store::WITH_TLS;
 use openraft::errors::{InitializeError, RaftError};
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
@@ -47,7 +48,8 @@ impl MembershipManager {
             if report.is_ok_and(|report| report.cluster.is_some()) {
                 let message = format!(
                     "node {id} of store.peers is in a store already; see \
-                     `kvatlas store status --at {address}` {WITH_TLS}, and join this node there, or recover"
+                     `kvatlas store status --at {}` {WITH_TLS}, and join this node there, or recover",
+                    shell_word(&address)
                 );
                 return refuse(AlreadyInitialised, message);
             }

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use common_server::escape::shell_word;
 use indexer_store::WITH_TLS;
 use proto_api::v1::{StoreMember, StoreRefusalReason};
 
@@ -91,5 +92,6 @@ impl MembershipManager {
 }
 
 fn join_command(id: NodeId, address: &str) -> String {
+    let address = shell_word(address);
     format!("`kvatlas store join --node {id}={address} --at NODE` {WITH_TLS}")
 }

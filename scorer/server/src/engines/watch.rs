@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::Descriptions;
+use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use tokio::time::sleep;
 
@@ -59,6 +60,7 @@ async fn log_missing_tokenizers(engines: &Engines) {
 
         let missing = engines.models_without_tokenizer();
         for model in missing.difference(&logged) {
+            let name = shell_word(model);
             tracing::warn!(
                 target: LOG_TARGET,
                 model,
@@ -68,7 +70,7 @@ async fn log_missing_tokenizers(engines: &Engines) {
                     .stall(model)
                     .map(tracing::field::display),
                 "no tokenizer: prompts are compared as text unless engines tokenize them; \
-                 --model {model}=DIRECTORY or --model {model}=HUB_NAME loads one"
+                 --model {name}=DIRECTORY or --model {name}=HUB_NAME loads one"
             );
         }
         logged = missing;

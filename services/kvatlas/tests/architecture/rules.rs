@@ -749,7 +749,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         "envoy-types" => &["router-ext-proc"],
         // Metrics are declared at its `Registry`. The simulator shows those of vLLM.
         "prometheus-client" => &["common-server", "simulator"],
-        "x509-parser" => &["common-server"],
+        "shlex" | "x509-parser" => &["common-server"],
         "rcgen" => &["common-server", "router-ext-proc"],
         "openraft" | "openraft-rt-tokio" | "sled" => &["indexer-store-raft"],
         "redis" => &["indexer-store-redis"],

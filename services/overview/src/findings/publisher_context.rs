@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, Level};
 use proto_api::Candidate;
 
@@ -74,6 +75,7 @@ impl PublisherDiagnosticEvidence<'_> {
 
 /// A scorer takes no removals, and the command asks one by default.
 pub(super) fn forget_command(endpoint: &str) -> String {
+    let endpoint = shell_word(endpoint);
     format!(
         "`kvatlas forget {endpoint} --http URL` with the URL of an ingestor (port 7501) or a standalone"
     )

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, Level};
 use indexer_store::WITH_TLS;
 use proto_api::v1::{ModelInfo, ReplicaState, StatsResponse};
@@ -202,7 +203,8 @@ fn unusable_tokenizer(model: &ModelInfo, models: &[ModelInfo]) -> Option<Finding
             ),
             expected: "a source for its tokenizer and chat template".to_owned(),
             fix: format!(
-                "--model {name}=DIRECTORY, or models[].source in the configuration; or {engines}"
+                "--model {}=DIRECTORY, or models[].source in the configuration; or {engines}",
+                shell_word(name)
             ),
         },
         error if model.tokenizer => Finding {
@@ -275,7 +277,7 @@ fn different_tokens(model: &ModelInfo) -> Option<Finding> {
             Level::Error,
             format!(
                 "{check}. `kvatlas doctor --engine http://ENGINE --model {}` compares known prompts",
-                model.name
+                shell_word(&model.name)
             ),
         ),
         _ => (Level::Error, format!("{check}. Or {FIX_ENGINES}")),
@@ -325,6 +327,21 @@ mod tests {
     use proto_api::v1::{ModelRendering, StoreStanding, StoreStats};
 
     use super::*;
+
+    #[test]
+    fn missing_tokenizer_fix_quotes_the_name_from_an_event() {
+        let model = ModelInfo {
+            name: "q;date;$(date)".to_owned(),
+            ..Default::default()
+        };
+
+        let fix = unusable_tokenizer(&model, &[]).unwrap().fix;
+
+        assert!(
+            fix.starts_with("--model 'q;date;$(date)'=DIRECTORY"),
+            "{fix}"
+        );
+    }
 
     #[test]
     fn a_replica_that_follows_its_store_has_no_findings() {

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::time::Duration;
 
+use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use common_server::tls::TlsSettingNames;
 use parking_lot::Mutex;
@@ -59,9 +60,10 @@ impl ConnectionWarningReporter {
             seen: "the other nodes name it as their leader, but it does not answer this process's writes".to_owned(),
             expected: "a leader that ingestors and scorers can reach".to_owned(),
             fix: format!(
-                "move the leadership with `kvatlas store transfer --at {leader}` {WITH_TLS}, from a \
+                "move the leadership with `kvatlas store transfer --at {}` {WITH_TLS}, from a \
                  host that reaches that node. Then check the MTU, the firewalls and the bandwidth on \
-                 the way to it"
+                 the way to it",
+                shell_word(leader)
             ),
         }]);
 
