@@ -11,6 +11,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use common_server::finding::with_causes;
+use common_server::private_files;
 use common_server::process_client::ProcessHttpClient;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
@@ -73,8 +74,8 @@ pub fn copy_index<'a>(
                 tracing::warn!(
                     %error,
                     "store.copy_from denies access to its index, so this process starts with none; \
-                     give it a token that may take backups (access.token_file), and do not start the \
-                     other one with --private"
+                     admit this host there with `--allow api=ADDRESS` and without --private, or give \
+                     this process a token that may take backups (access.token_file)"
                 );
             }
             Err(DownloadError::Write(error)) => return Err(error),
@@ -111,7 +112,8 @@ async fn download(predecessor: &ProcessHttpClient, path: &Path) -> Result<(), Do
             error,
         ))
     };
-    let mut file = tokio::fs::File::create(path).await.map_err(unwritable)?;
+    let file = private_files::create(path).map_err(unwritable)?;
+    let mut file = tokio::fs::File::from_std(file);
     let mut pieces = response.into_body().into_data_stream();
     while let Some(piece) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await?? {
         file.write_all(&piece).await.map_err(unwritable)?;

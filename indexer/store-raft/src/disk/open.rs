@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::private_files;
 use indexer_store::fsync::FsyncTimes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -45,6 +46,13 @@ pub(super) fn open(
         Some(_) => SledDatabase::open(directory, settings, marker)?,
         None => SledDatabase::create(directory, settings, marker, |new| first_head(new, node))?,
     };
+
+    // The directory may be a volume of another owner, and sled creates its files for everybody.
+    private_files::restrict(directory);
+    for name in [marker::NAME, DATABASE, SNAPSHOTS] {
+        private_files::restrict(&directory.join(name));
+    }
+
     opening.load(Arc::new(database), acknowledged.unwrap_or(0))
 }
 
@@ -100,7 +108,7 @@ impl DirectoryOpener<'_> {
     /// Opens or creates the marker, and locks the directory.
     fn marker(&self) -> Result<(MarkerFile, Option<u64>), OpenError> {
         let directory = self.directory;
-        fs::create_dir_all(directory).map_err(io_error("create", directory))?;
+        private_files::create_directory(directory).map_err(io_error("create", directory))?;
 
         let mut found = Vec::new();
         for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
@@ -267,7 +275,7 @@ pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Resu
     marker.lock(from, wait)?;
     marker.check()?;
 
-    fs::create_dir_all(to).map_err(io_error("create", to))?;
+    private_files::create_directory(to).map_err(io_error("create", to))?;
     for name in [marker::NAME, DATABASE] {
         copy_all(&from.join(name), &to.join(name))?;
     }
@@ -286,7 +294,8 @@ pub(crate) fn copy(from: &Path, to: &Path, node: NodeId, wait: Duration) -> Resu
 fn copy_all(from: &Path, to: &Path) -> Result<(), OpenError> {
     if !fs::metadata(from).map_err(io_error("find", from))?.is_dir() {
         let mut original = fs::File::open(from).map_err(io_error("open", from))?;
-        let copied = fs::File::create(to).and_then(|mut copy| io::copy(&mut original, &mut copy));
+        let copied =
+            private_files::create(to).and_then(|mut copy| io::copy(&mut original, &mut copy));
         return copied.map(drop).map_err(|source| OpenError::Copy {
             from: from.to_owned(),
             to: to.to_owned(),

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use common_server::private_files;
 use indexer_store::snapshot_file;
 use proto_model::Rules;
 use sled::IVec;
@@ -247,7 +248,7 @@ impl Database for SledDatabase {
         let with_path =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
 
-        fs::create_dir_all(self.directory.join(SNAPSHOTS)).map_err(with_path)?;
+        private_files::create_directory(&self.directory.join(SNAPSHOTS)).map_err(with_path)?;
         sync_directory(&self.directory).map_err(io::Error::other)?;
         snapshot_file::write_durably(&path, parts).map_err(with_path)
     }

@@ -1,9 +1,10 @@
 //! File names, the directory lock, and directory syncs.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 
+use common_server::private_files;
 use proto_model::Revision;
 
 use super::{OpenError, io_error};
@@ -171,15 +172,39 @@ impl Drop for DirectoryLock {
 /// Creates the directory if it is missing, and locks it.
 pub(super) fn lock(directory: &Path) -> Result<DirectoryLock, OpenError> {
     refuse_file(directory)?;
-    fs::create_dir_all(directory).map_err(io_error("create", directory))?;
+    private_files::create_directory(directory).map_err(io_error("create", directory))?;
+    restrict(directory)?;
+
     let path = directory.join(LOCK);
-    let file = OpenOptions::new()
+    let file = private_files::options()
         .create(true)
         .truncate(false)
         .write(true)
         .open(&path)
         .map_err(io_error("open", &path))?;
     locked(file.try_lock(), file, path)
+}
+
+/// Keeps other users from the store's files. A directory that also has other files, such as a home
+/// directory, stays as it is.
+fn restrict(directory: &Path) -> Result<(), OpenError> {
+    let mut is_shared = false;
+    for path in paths(directory)? {
+        let name = file_name(&path);
+        if name == LOCK
+            || path.extension().is_some_and(|ending| ending == "kva")
+            || is_unfinished(&path)
+        {
+            private_files::restrict(&path);
+        } else if name != "lost+found" {
+            is_shared = true;
+        }
+    }
+
+    if !is_shared {
+        private_files::restrict(directory);
+    }
+    Ok(())
 }
 
 /// Keeps a store from opening the directory, and writes nothing. A backup has no lock file.

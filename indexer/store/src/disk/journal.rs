@@ -8,6 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
+use common_server::private_files;
 use proto_model::{Batch, Revision};
 
 use super::files::{self, FileKind};
@@ -44,7 +45,7 @@ impl Journal {
     /// Durably creates a journal for the batches after `revision`.
     pub(super) fn create(directory: &Path, format: u32, revision: Revision) -> io::Result<Self> {
         let path = files::path(directory, FileKind::Journal, revision);
-        let mut file = OpenOptions::new()
+        let mut file = private_files::options()
             .create_new(true)
             .append(true)
             .open(path)?;

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use common_server::private_files;
 use indexer_state::{ImagePiece, Restorer, State, StateLimits};
 use proto_model::Revision;
 
@@ -54,7 +55,7 @@ pub fn write_durably(
 }
 
 fn write_parts(path: &Path, parts: impl Iterator<Item = io::Result<Vec<u8>>>) -> io::Result<u64> {
-    let mut file = File::create(path)?;
+    let mut file = private_files::create(path)?;
     let mut unsynced = 0;
 
     for part in parts {

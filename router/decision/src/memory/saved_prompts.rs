@@ -10,12 +10,13 @@
 //! It is never synced, and lines that cannot be read are skipped with a warning.
 
 use std::fmt::{self, Write as _};
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use common_server::private_files;
 use router_monitor::EngineId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -108,7 +109,10 @@ fn append(file: &Path, prompts: &[ConfirmedPrefix], clock: WallClockAnchor) -> i
         write_line(&mut lines, prompt, clock).map_err(io::Error::other)?;
     }
 
-    let mut open = OpenOptions::new().create(true).append(true).open(file)?;
+    let mut open = private_files::options()
+        .create(true)
+        .append(true)
+        .open(file)?;
     open.write_all(lines.as_bytes())?;
 
     if open.metadata()?.len() > FILE_BYTES {

@@ -1,5 +1,7 @@
 //! What was acknowledged is there after a restart.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use indexer_store_raft::disk::{DiskError, DiskSettings, NodeDisk, OpenError};
@@ -226,4 +228,27 @@ async fn snapshot_of_later_term_discards_entries_of_earlier_term() {
 
     drop(disk);
     assert_eq!(log_of(&open(directory.path())).await, expected);
+}
+
+#[tokio::test]
+async fn node_data_is_private_when_it_is_new_and_after_a_restart_on_open_files() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let directory = parent.path().join("data");
+    let paths = ["", "marker", "sled", "snapshots"].map(|name| directory.join(name));
+    let access_of_others = || {
+        let mode = |path| std::fs::metadata(path).expect("there").permissions().mode();
+        paths.each_ref().map(|path| mode(path) & 0o077)
+    };
+
+    let disk = open(&directory);
+    append(&disk, 1, 0..5).await.expect("appended");
+    save(&disk, id(1, 4), state(1)).await.expect("saved");
+    drop(disk);
+    assert_eq!(access_of_others(), [0; 4]);
+
+    for path in &paths {
+        std::fs::set_permissions(path, Permissions::from_mode(0o755)).expect("changed");
+    }
+    drop(open(&directory));
+    assert_eq!(access_of_others(), [0; 4]);
 }

@@ -1,5 +1,9 @@
 //! What was acknowledged is there again, and the history goes on.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
 use futures::StreamExt;
 use indexer_store::{
     AppendError, IndexWatch, IndexWriter, OpenError, StateSettings, WatchItem, read_directory,
@@ -216,4 +220,36 @@ async fn the_directory_of_a_raft_node_is_refused() {
     std::fs::create_dir(directory.path().join("sled")).expect("made");
     let opened = open(directory.path());
     assert!(matches!(opened, Err(OpenError::RaftNode { .. })));
+}
+
+#[tokio::test]
+async fn store_data_is_private_and_a_directory_with_other_files_stays_as_it_is() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let directory = parent.path().join("data");
+    let mode = |path: &Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
+    let files = || {
+        let entries = fs::read_dir(&directory).expect("listed");
+        entries.map(|entry| entry.expect("listed").path())
+    };
+    let open_to_all_and_restart = async || {
+        for path in files().chain([directory.clone()]) {
+            fs::set_permissions(path, Permissions::from_mode(0o755)).expect("changed");
+        }
+        open(&directory).expect("opens").close().await;
+    };
+
+    let store = open(&directory).expect("opens");
+    store.append(&batch(0, 0)).await.expect("appended");
+    store.close().await;
+    assert_eq!(mode(&directory), 0o700);
+    assert!(files().all(|file| mode(&file) == 0o600));
+
+    open_to_all_and_restart().await;
+    assert_eq!(mode(&directory), 0o700);
+    assert!(files().all(|file| matches!(mode(&file), 0o600 | 0o700)));
+
+    let foreign = directory.join("notes.txt");
+    fs::write(&foreign, "").expect("written");
+    open_to_all_and_restart().await;
+    assert_eq!((mode(&directory), mode(&foreign)), (0o755, 0o755));
 }
