@@ -43,6 +43,7 @@ SGL_ROUTER_ENGINES = ("sglang-paged-a", "sglang-paged-b")
 SGL_ROUTER_ENGINES_WITH_RANKS = ("sglang-ranks-a", "sglang-ranks-b")
 # These have no replay. The keys are the tokens of a page.
 SGL_ROUTER_WARM_ENGINES = {16: ("sglang-warm-a", "sglang-warm-b"), 1: ("sglang-unpaged-a", "sglang-unpaged-b")}
+TENANT_ENGINES = ("vllm-tenants", "sglang-tenants")
 PAGE_TOKENS = 16
 RANKS = 2
 # The messages in a replay that has wrapped around.
@@ -68,6 +69,7 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         with_published_tokenizer(installation),
         *with_vision(installation),
         *for_sgl_router(installation),
+        *for_tenants(installation),
         *warm(installation),
         *apart(installation),
         *for_recipes(installation),
@@ -138,6 +140,22 @@ def for_sgl_router(installation: Installation) -> list[Server]:
     engines = pair(SGL_ROUTER_ENGINES, PAGE_TOKENS) + pair(SGL_ROUTER_ENGINES_WITH_RANKS, PAGE_TOKENS, RANKS)
     for page_tokens, names in SGL_ROUTER_WARM_ENGINES.items():
         engines += pair(names, page_tokens, has_replay=False)
+    return engines
+
+
+def for_tenants(installation: Installation) -> list[Server]:
+    """The model is narrow, and the caches hold all prompts of a scenario. Both engines store responses."""
+    home = hub_home(installation, "narrow", template_with_tools(), is_narrow=True)
+    tokens = 48 * CACHE_TOKENS
+
+    engines = [
+        vllm(installation, TENANT_ENGINES[0], 8000, FREE_PORTS, f"--num-gpu-blocks-override {tokens // 32}"),
+        sglang(installation, TENANT_ENGINES[1], 8003, fixed_ports(5577)),
+    ]
+    engines[1].command += ["--max-total-tokens", str(tokens), "--enable-response-store"]
+    for server in engines:
+        server.command += ["--load-format", "dummy"]
+        server.environment = {**server.environment, "HF_HOME": str(home), "VLLM_ENABLE_RESPONSES_API_STORE": "1"}
     return engines
 
 

@@ -16,6 +16,7 @@ from processes import Failure, Server, ask, start_all, wait_for
 
 CLIENTS = "127.0.0.1:8080"
 OPERATORS = "127.0.0.1:8090"
+ENTRY_CLIENTS = "127.0.0.2:8081"
 
 
 class FrontEnd:
@@ -41,6 +42,25 @@ class FrontEnd:
         for server in self._servers:
             server.start()
             server.wait_until_ready()
+
+    def start_entry_cluster(self, peer_key: Path, flags: Sequence[str]) -> None:
+        """Starts a gateway without engines at `ENTRY_CLIENTS`. Its peer is the gateway that runs."""
+        peers = json.dumps([{"name": "far", "url": f"http://{CLIENTS}", "key_file": str(peer_key)}])
+        ports = [f"--listen={ENTRY_CLIENTS}", "--http=127.0.0.2:0", "--grpc=127.0.0.2:0", "--bind=tcp://127.0.0.2:0"]
+        command = [str(self._kvatlas), "gateway", *ports, "--set=cluster=entry", f"--set=epp.peers={peers}", *flags]
+
+        files = self._folder / "entry"
+        files.mkdir()
+        environment = {**self._servers[0].environment, "TMPDIR": str(files)}
+        entry = Server("entry", self._folder, ENTRY_CLIENTS, "/health", command, environment)
+        self._servers.append(entry)
+        start_all([entry])
+
+    def file(self, name: str, text: str) -> Path:
+        """Writes a file into the scenario's folder."""
+        path = self._folder / name
+        path.write_text(text)
+        return path
 
     def start_replicated(self) -> None:
         """Starts the nine processes, and beside them Envoy with a picker. A model has the name of its engine."""

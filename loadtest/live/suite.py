@@ -21,6 +21,7 @@ import sgl_router
 import sgl_router_chats
 import sglang_apart
 import streams
+import tenants
 import transfers
 import two_kinds
 import warm
@@ -43,6 +44,7 @@ SCENARIOS = {
     **streams.SCENARIOS,
     **quickstart.SCENARIOS,
     **two_kinds.SCENARIOS,
+    **tenants.SCENARIOS,
     **pictures.SCENARIOS,
     **real_text.SCENARIOS,
     **sgl_router.SCENARIOS,
