@@ -77,7 +77,7 @@ async fn a_journal_may_grow_to_the_size_of_its_snapshot() {
     let directory = tempfile::tempdir().expect("a directory");
     let size_of = |prefix| {
         let path = only(directory.path(), prefix);
-        std::fs::metadata(path).expect("a file").len()
+        fs::metadata(path).expect("a file").len()
     };
 
     // Each snapshot makes the next journal longer, although the setting allows only one byte.
@@ -150,7 +150,7 @@ async fn an_unfinished_snapshot_is_thrown_away() {
     store.close().await;
 
     let unfinished = directory.path().join("snapshot-99999999999999999999.tmp");
-    std::fs::write(&unfinished, b"half").expect("written");
+    fs::write(&unfinished, b"half").expect("written");
 
     let store = open(directory.path()).expect("opens");
     assert_eq!(content(&store).await, before);
@@ -175,7 +175,7 @@ async fn a_backup_of_any_name_is_read_and_restored() {
     let pieces: Result<Vec<Vec<u8>>, _> = store.backup().bytes().collect();
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("backup");
-    std::fs::write(&file, pieces.expect("encoded").concat()).expect("written");
+    fs::write(&file, pieces.expect("encoded").concat()).expect("written");
     assert!(matches!(open(&file), Err(OpenError::NotADirectory { .. })));
     for backup in [file.as_path(), directory.path()] {
         let read = read_directory(backup, &StateSettings::default()).expect("read");
@@ -184,21 +184,21 @@ async fn a_backup_of_any_name_is_read_and_restored() {
 
     let node = tempfile::tempdir().expect("a directory");
     for folder in ["sled", "snapshots"] {
-        std::fs::create_dir(node.path().join(folder)).expect("created");
+        fs::create_dir(node.path().join(folder)).expect("created");
     }
-    std::fs::write(node.path().join("marker"), "").expect("written");
+    fs::write(node.path().join("marker"), "").expect("written");
     let of_node = node.path().join("snapshots/1.kva");
-    std::fs::copy(&file, &of_node).expect("copied");
+    fs::copy(&file, &of_node).expect("copied");
     let of_store = source.path().join("snapshot-1.kva");
-    std::fs::copy(&file, &of_store).expect("copied");
+    fs::copy(&file, &of_store).expect("copied");
     for snapshot in [of_node, of_store] {
         let read = read_directory(&snapshot, &StateSettings::default());
         assert!(matches!(read, Err(OpenError::OwnSnapshot { .. })));
     }
 
     let archive = tempfile::tempdir().expect("a directory");
-    std::fs::write(archive.path().join("snapshot-0.kva"), "older").expect("written");
-    std::fs::copy(&file, archive.path().join("today.kva")).expect("copied");
+    fs::write(archive.path().join("snapshot-0.kva"), "older").expect("written");
+    fs::copy(&file, archive.path().join("today.kva")).expect("copied");
     let newest = read_directory(archive.path(), &StateSettings::default()).expect("read");
     assert_eq!(newest.expect("a backup").revision(), store.revision());
 
@@ -216,8 +216,8 @@ async fn a_backup_of_any_name_is_read_and_restored() {
 #[tokio::test]
 async fn the_directory_of_a_raft_node_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
-    std::fs::write(directory.path().join("marker"), "KVARAFT\n").expect("written");
-    std::fs::create_dir(directory.path().join("sled")).expect("made");
+    fs::write(directory.path().join("marker"), "KVARAFT\n").expect("written");
+    fs::create_dir(directory.path().join("sled")).expect("made");
     let opened = open(directory.path());
     assert!(matches!(opened, Err(OpenError::RaftNode { .. })));
 }
