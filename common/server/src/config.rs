@@ -8,9 +8,9 @@
 
 mod address;
 pub mod host_port;
-mod joined_entries;
 mod key_path;
 mod lines;
+mod missing_values;
 mod read;
 mod relative_paths;
 mod sources;

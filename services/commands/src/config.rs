@@ -1,7 +1,6 @@
 //! `kvatlas config`: check or print the configuration.
 
 use std::collections::{BTreeSet, HashSet};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -85,7 +84,8 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
     let warnings = config.warnings.iter();
     let mut notes =
         Vec::from_iter(warnings.map(|warning| format!("warning: {}", as_note(warning))));
-    notes.extend(config.notes(Cli::variables()).await);
+    notes.extend(services_config::check_variables(&Cli::variables())?);
+    notes.extend(config.notes().await);
     check_endpoint_count(&config.epp, no_files)?;
     if !no_files {
         check_files(&config, role, &mut notes).await?;
@@ -155,11 +155,11 @@ async fn check_files(config: &Config, role: Option<Role>, notes: &mut Vec<String
     if is_one_of(&[Role::Gateway]) {
         results.push((
             "gateway.keys",
-            check_api_keys(gateway.keys.clone(), None, notes),
+            Keys::check_files(gateway.keys.clone(), None).map_err(Error::from),
         ));
         results.push((
             "gateway.engine_key",
-            check_api_keys(None, gateway.engine_key.clone(), notes),
+            Keys::check_files(None, gateway.engine_key.clone()).map_err(Error::from),
         ));
         if let Some(folder) = &gateway.certificates {
             certificates.push(("gateway.certificates", TlsSource::directory(folder)));
@@ -215,19 +215,6 @@ async fn check_manifests(section: &PickerSettings) -> Result<()> {
 
     for settings in services_config::manifest_pools(section, &manifests) {
         follow_files(settings).await?;
-    }
-    Ok(())
-}
-
-fn check_api_keys(
-    of_clients: Option<PathBuf>,
-    of_engines: Option<PathBuf>,
-    notes: &mut Vec<String>,
-) -> Result<()> {
-    if let Some(warning) = Keys::check_files(of_clients, of_engines)? {
-        notes.push(format!(
-            "gateway.keys, {warning}; the line counts as it is written"
-        ));
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ mod paths;
 mod reload;
 mod role;
 mod store;
+mod variables;
 mod warnings;
 mod wiring;
 
@@ -17,6 +18,7 @@ pub use models::{EngineSection, HubSection, ModelSection};
 pub use reload::ConfigFile;
 pub use role::Role;
 pub use store::StoreSection;
+pub use variables::check_variables;
 pub use wiring::policy_model::{PolicyConflict, add_policy_model, follow_policy_model};
 pub use wiring::pools::{configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy};
 pub use wiring::stores::{

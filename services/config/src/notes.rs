@@ -1,4 +1,4 @@
-//! Warnings about settings and environment variables that are valid, but probably mistakes.
+//! Warnings about settings that are valid, but probably mistakes.
 
 use common_server::access::check_clients;
 use futures::future::BoxFuture;
@@ -6,18 +6,12 @@ use indexer_store::{Backend, RedisSource};
 
 use crate::config::Config;
 
-/// The beginning of every variable that stands for a setting.
-const SETTING_PREFIX: &str = "KVATLAS__";
-
 impl Config {
-    /// A role logs these at its start, and `kvatlas config check` prints them. `of_commands` are the
-    /// environment variables that commands read.
-    pub fn notes(&self, of_commands: Vec<String>) -> BoxFuture<'_, Vec<String>> {
+    /// A role logs these at its start, and `kvatlas config check` prints them.
+    pub fn notes(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let mut notes = Vec::from_iter(self.telemetry.note());
             notes.extend(self.ingest.note().map(str::to_owned));
-            notes.extend(unread_variables(&of_commands));
-            notes.extend(empty_variables());
             notes.extend(uninherited_store_settings(self));
 
             if self.store.peers.len() == 2 {
@@ -59,74 +53,6 @@ fn uninherited_store_settings(config: &Config) -> Vec<String> {
         ));
     }
     notes
-}
-
-/// Notes on variables that look like ours, but that no command and no setting reads.
-fn unread_variables(of_commands: &[String]) -> Vec<String> {
-    let mut notes = Vec::new();
-
-    for (name, _) in std::env::vars_os() {
-        let name = name.to_string_lossy().into_owned();
-        if of_commands.contains(&name) || name.starts_with(SETTING_PREFIX) {
-            continue;
-        }
-        if let Some(meant) = probably_meant(&name) {
-            notes.push(format!(
-                "the variable {name} is not read; a setting is written {meant}"
-            ));
-        }
-    }
-    notes
-}
-
-fn empty_variables() -> Vec<String> {
-    let mut notes = Vec::new();
-    for (name, value) in std::env::vars_os() {
-        if let Some(name) = name.to_str()
-            && name.starts_with(SETTING_PREFIX)
-            && value.to_str().is_some_and(|value| value.trim().is_empty())
-        {
-            notes.push(format!(
-                "the variable {name} is empty, which unsets the setting, also where the \
-                 configuration file has it; give it a value or remove it"
-            ));
-        }
-    }
-    notes
-}
-
-/// The setting's variable that `name` resembles, or the general form if no single one does. `None`
-/// if `name` is not meant for this program.
-fn probably_meant(name: &str) -> Option<String> {
-    let upper = name.to_uppercase();
-    let rest = upper.strip_prefix("KVATLAS_")?;
-    let words: Vec<_> = rest.split('_').filter(|word| !word.is_empty()).collect();
-
-    let defaults = serde_json::to_value(Config::default()).ok()?;
-    let mut similar = Vec::new();
-    collect_variables("KVATLAS", &defaults, &mut similar);
-    let ending = format!("_{}", words.join("_"));
-    similar.retain(|variable| variable.replace("__", "_").ends_with(&ending));
-
-    // Kubernetes sets variables such as KVATLAS_EPP_SERVICE_HOST and KVATLAS_PORT for each Service.
-    let is_of_service = words.contains(&"SERVICE") || words.contains(&"PORT");
-    match &similar[..] {
-        [only] if words != ["PORT"] => Some(only.clone()),
-        _ if is_of_service => None,
-        _ => Some("KVATLAS__SECTION__KEY".to_owned()),
-    }
-}
-
-/// Adds the variable of each setting in `value`, whose own variable is `name`.
-fn collect_variables(name: &str, value: &serde_json::Value, found: &mut Vec<String>) {
-    match value.as_object() {
-        Some(section) if !section.is_empty() => {
-            for (key, value) in section {
-                collect_variables(&format!("{name}__{}", key.to_uppercase()), value, found);
-            }
-        }
-        _ => found.push(name.to_owned()),
-    }
 }
 
 #[cfg(test)]

@@ -343,6 +343,5 @@ fn read(path: &Path) -> FileText {
 fn without_overrides(path: &Path) -> Option<Config> {
     Sources::new(Some(path), Vec::new())
         .load(|_: &Config, _| {})
-        .map(|(config, _joined_entries)| config)
         .ok()
 }

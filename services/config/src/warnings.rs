@@ -1,42 +1,20 @@
-//! Mistakes that a process starts with, because released versions do.
+//! Settings that are read as they are written, but that probably keep some role from working.
 //!
 //! One file may serve all roles, and the role that fails may be unable to report. So every role warns.
 
 use std::collections::BTreeMap;
 
-use common_server::config::{ValidationError, ValidationErrors};
 use common_server::finding::{Finding, FindingKind, Level};
 use indexer_store::{Backend, StoreTls};
 
 use crate::config::Config;
 use crate::role::Role;
 
-pub(crate) fn find(
-    config: &Config,
-    role: Option<Role>,
-    joined_entries: &ValidationErrors,
-) -> Vec<Finding> {
-    let mut found = Vec::from_iter(joined_entries.list().iter().map(joined_entry));
-    found.extend(shared_peer_addresses(config));
+pub(crate) fn find(config: &Config, role: Option<Role>) -> Vec<Finding> {
+    let mut found = shared_peer_addresses(config);
     found.extend(plaintext_scorer(config));
     found.extend(clients_without_store_tls(config, role));
     found
-}
-
-fn joined_entry(entry: &ValidationError) -> Finding {
-    let origin = entry.origin.as_ref().map(|origin| format!(" ({origin})"));
-    Finding {
-        level: Level::Warning,
-        kind: FindingKind::KeyWithoutValue,
-        subject: format!("setting {}", entry.path),
-        seen: format!(
-            "YAML reads this as {}{}",
-            entry.saw,
-            origin.unwrap_or_default()
-        ),
-        expected: "a key and its value".to_owned(),
-        fix: format!("write {}", entry.want),
-    }
 }
 
 fn shared_peer_addresses(config: &Config) -> Vec<Finding> {
@@ -113,9 +91,9 @@ mod tests {
         let pairs = settings.split("; ").filter_map(|pair| pair.split_once('='));
         let overrides = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let sources = Sources::new(None, overrides.collect());
-        let (config, joined_entries) = sources.load(|_: &Config, _| {}).unwrap();
+        let config = sources.load(|_: &Config, _| {}).unwrap();
 
-        let found = find(&config, role, &joined_entries).into_iter();
+        let found = find(&config, role).into_iter();
         found
             .map(|warning| warning.subject.replace("setting ", ""))
             .collect()

@@ -1,12 +1,13 @@
 //! Parses the files of clients and looks clients up.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{ClientFileError, Right, digest};
-use crate::config::decode_text;
+use crate::config::entries;
+use crate::credential_file;
 
 /// The Helm chart of 0.3.0 writes this line into the main file, before each account of its values.
 const CHART_COMMENT: &str = "# From access.serviceAccounts:";
@@ -31,67 +32,103 @@ pub(super) struct Clients {
     by_certificate: HashMap<String, Client>,
     /// Keyed by `NAMESPACE/NAME`.
     by_account: HashMap<String, Client>,
-    /// A note on each line that replaces an earlier one.
+    /// A note on each line that repeats an earlier one's credential.
     repeated: Vec<String>,
-    /// The main file has not even a comment.
-    pub(super) is_blank: bool,
+    /// The files that have at least a comment.
+    filled_files: BTreeSet<PathBuf>,
+    /// The first mistake of each file.
+    pub(super) errors: Vec<ClientFileError>,
 }
 
-/// Reads a file of clients, and returns notes on the lines that replace earlier ones.
+/// Reads a file of clients, and returns notes on the lines that repeat a credential.
 pub async fn check_clients(path: &Path) -> Result<Vec<String>, ClientFileError> {
     Ok(Clients::read(path).await?.repeated)
 }
 
 impl Clients {
-    /// Reads the main file at `path`, and then its drop-in files.
+    /// For a start, which any mistake prevents.
     pub(super) async fn read(path: &Path) -> Result<Self, ClientFileError> {
-        let wrong_line = |path: &Path, line| ClientFileError::Line {
-            path: path.to_owned(),
-            line,
-        };
+        let mut clients = Self::read_valid_lines(path).await;
+        if clients.errors.is_empty() {
+            return Ok(clients);
+        }
+        Err(clients.errors.swap_remove(0))
+    }
 
-        let mut text = read_text(path).await?;
+    /// The list that replaces this one. Fails only for a fault of the system.
+    pub(super) async fn read_again(&self, path: &Path) -> Result<Self, ClientFileError> {
+        let mut clients = credential_file::retry_until(
+            || Self::read_valid_lines(path),
+            |read| read.filled_files.is_superset(&self.filled_files),
+        )
+        .await;
+
+        if let Some(index) = clients.errors.iter().position(is_system_fault) {
+            return Err(clients.errors.swap_remove(index));
+        }
+        clients.remember_tokens_of(self);
+        Ok(clients)
+    }
+
+    /// Reads the main file at `path`, and then its drop-in files.
+    async fn read_valid_lines(path: &Path) -> Self {
+        let mut clients = Self::default();
+
         let mut folder = path.to_owned();
         folder.as_mut_os_string().push(".d");
         let drop_ins = list_drop_ins(&folder).await;
-        let drop_ins = drop_ins.map_err(|source| unreadable(&folder, source))?;
-        if drop_ins.iter().any(|file| file.ends_with(CHART_ACCOUNTS)) {
-            text = without_chart_accounts(&text);
-        }
-
-        let mut clients = Self::parse(&text).map_err(|line| wrong_line(path, line))?;
-        for file in drop_ins {
-            let text = read_text(&file).await?;
-            let added = clients.add_lines(&file.to_string_lossy(), &text);
-            added.map_err(|line| wrong_line(&file, line))?;
-        }
-        Ok(clients)
-    }
-
-    fn parse(text: &str) -> Result<Self, usize> {
-        let mut clients = Self {
-            is_blank: text.trim().is_empty(),
-            ..Self::default()
+        let may_replace_accounts = match &drop_ins {
+            Ok(files) => files.iter().any(|file| file.ends_with(CHART_ACCOUNTS)),
+            Err(_) => true,
         };
-        clients.add_lines("access.clients", text)?;
-        Ok(clients)
+
+        let mut text = credential_file::read(path).await;
+        if may_replace_accounts {
+            text = text.map(|text| without_chart_accounts(&text));
+        }
+        clients.add_file(path, text);
+
+        match drop_ins {
+            Ok(files) => {
+                for file in files {
+                    let text = credential_file::read(&file).await;
+                    clients.add_file(&file, text);
+                }
+            }
+            Err(error) => clients.errors.push(unreadable(&folder, error)),
+        }
+        clients
     }
 
-    /// Fails with the number of the first line that is wrong.
-    fn add_lines(&mut self, origin: &str, text: &str) -> Result<(), usize> {
-        for (number, line) in (1_usize..).zip(text.lines()) {
-            let replaced = self.add_line(line).map_err(|()| number)?;
-            if let Some(Client { name, .. }) = replaced {
-                self.repeated.push(format!(
-                    "{origin}, line {number}: the same credential as that of {name:?}, \
-                     whose name and permission it replaces; give each client its own"
-                ));
+    fn add_file(&mut self, path: &Path, text: io::Result<String>) {
+        let text = match text {
+            Ok(text) => text,
+            Err(error) => return self.errors.push(unreadable(path, error)),
+        };
+        if !text.trim().is_empty() {
+            self.filled_files.insert(path.to_owned());
+        }
+
+        let mut first_wrong_line = None;
+        for (number, line) in entries(&text) {
+            match self.add_line(line) {
+                Ok(None) => {}
+                Ok(Some(Client { name, .. })) => self.repeated.push(format!(
+                    "{}, line {number}: the same credential as that of {name:?}; give each client \
+                     its own",
+                    path.display()
+                )),
+                Err(()) => first_wrong_line = first_wrong_line.or(Some(number)),
             }
         }
-        Ok(())
+
+        if let Some(line) = first_wrong_line {
+            let path = path.to_owned();
+            self.errors.push(ClientFileError::Line { path, line });
+        }
     }
 
-    /// Adds the line's client, if it has one. Returns the earlier client with the same credential.
+    /// Returns the earlier client with the same credential.
     fn add_line(&mut self, line: &str) -> Result<Option<Client>, ()> {
         let client = |right: &str, name: &str| -> Result<Client, ()> {
             Ok(Client {
@@ -99,28 +136,33 @@ impl Clients {
                 right: right.parse()?,
             })
         };
-        // A token may begin with `#`, so a comment begins only after a whole entry.
-        let is_end = |rest: &[&str]| rest.first().is_none_or(|word| word.starts_with('#'));
 
         let words: Vec<&str> = line.split_whitespace().collect();
-        match words.as_slice() {
-            words if is_end(words) => Ok(None),
-            [right, "token", name, token, rest @ ..] if is_end(rest) && *token != "#" => {
+        match words[..] {
+            _ if line.contains(char::REPLACEMENT_CHARACTER) => Err(()),
+            [right, "token", name, token] => Ok(self.add_token(token, client(right, name)?)),
+            [right, "certificate", name] => {
                 let client = client(right, name)?;
-                Ok(self.by_token.insert(digest(token.as_bytes()), client))
+                Ok(self.by_certificate.insert(name.to_owned(), client))
             }
-            [right, "certificate", name, rest @ ..] if is_end(rest) => {
-                let client = client(right, name)?;
-                Ok(self.by_certificate.insert((*name).to_owned(), client))
-            }
-            [right, "service-account", account, rest @ ..]
-                if is_end(rest) && account.contains('/') =>
-            {
+            [right, "service-account", account] if account.contains('/') => {
                 let client = client(right, account)?;
-                Ok(self.by_account.insert((*account).to_owned(), client))
+                Ok(self.by_account.insert(account.to_owned(), client))
             }
             _ => Err(()),
         }
+    }
+
+    /// Two clients with one token get the lesser right, so that neither has more than its line says.
+    fn add_token(&mut self, token: &str, client: Client) -> Option<Client> {
+        let digest = digest(token.as_bytes());
+        if let Some(earlier) = self.by_token.get(&digest)
+            && earlier.name != client.name
+            && earlier.right < client.right
+        {
+            return Some(earlier.clone());
+        }
+        self.by_token.insert(digest, client)
     }
 
     pub(super) fn with_token(&self, token: &[u8]) -> Option<&Client> {
@@ -128,7 +170,7 @@ impl Clients {
     }
 
     /// Notes the tokens of the previous list that this one lacks, so that the log can name their callers.
-    pub(super) fn remember_tokens_of(&mut self, previous: &Self) {
+    fn remember_tokens_of(&mut self, previous: &Self) {
         let listed = previous.by_token.iter();
         let listed = listed.map(|(digest, client)| (*digest, Arc::clone(&client.name)));
 
@@ -159,11 +201,8 @@ impl Clients {
     }
 }
 
-async fn read_text(path: &Path) -> Result<String, ClientFileError> {
-    tokio::fs::read(path)
-        .await
-        .and_then(|bytes| decode_text(&bytes))
-        .map_err(|source| unreadable(path, source))
+fn is_system_fault(error: &ClientFileError) -> bool {
+    matches!(error, ClientFileError::Read { source, .. } if credential_file::is_system_fault(source))
 }
 
 fn unreadable(path: &Path, source: io::Error) -> ClientFileError {
@@ -208,6 +247,8 @@ fn without_chart_accounts(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     async fn read(main: &str, drop_ins: &[(&str, &str)]) -> Result<Clients, ClientFileError> {
@@ -221,6 +262,12 @@ mod tests {
             std::fs::write(folder.join(name), text).unwrap();
         }
         Clients::read(&file).await
+    }
+
+    fn parse(text: &str) -> Clients {
+        let mut clients = Clients::default();
+        clients.add_file(Path::new("clients"), Ok(text.to_owned()));
+        clients
     }
 
     #[tokio::test]
@@ -266,7 +313,7 @@ mod tests {
     #[test]
     fn clients_file_grants_rights_by_token_or_certificate() {
         let text = "# who\n\nadminister token ops s3cret\n  write certificate picker.svc\n";
-        let clients = Clients::parse(text).ok().unwrap();
+        let clients = parse(text);
 
         let ops = clients.with_token(b"s3cret").unwrap();
         assert_eq!((&*ops.name, ops.right), ("ops", Right::Administer));
@@ -281,27 +328,81 @@ mod tests {
     }
 
     #[test]
-    fn clients_file_reports_duplicate_token_and_ignores_comments() {
-        let text = "ask token grafana #1 # until May\nadminister token ops #1\n";
-        let clients = Clients::parse(text).ok().unwrap();
-        assert_eq!(&*clients.with_token(b"#1").unwrap().name, "ops");
-        assert!(
-            matches!(&clients.repeated[..], [note] if note.contains("line 2") && note.contains("grafana"))
-        );
+    fn token_of_two_clients_has_the_lesser_right_and_gets_a_note() {
+        for (text, right) in [
+            (
+                "ask token grafana a#1 # until May\nadminister token ops a#1",
+                Right::Ask,
+            ),
+            (
+                "administer token grafana a#1\nask token ops a#1",
+                Right::Ask,
+            ),
+            (
+                "ask token grafana a#1\nwrite token grafana a#1",
+                Right::Write,
+            ),
+        ] {
+            let clients = parse(text);
+
+            assert_eq!(clients.with_token(b"a#1").unwrap().right, right, "{text}");
+            let is_named = |note: &str| note.contains("line 2") && note.contains("grafana");
+            assert!(matches!(&clients.repeated[..], [note] if is_named(note)));
+        }
     }
 
     #[test]
-    fn clients_file_error_names_the_line() {
+    fn wrong_line_of_clients_is_named_and_costs_only_its_own_client() {
         for line in [
             "own token a b",
             "ask token a",
             "ask token a # to come",
+            "ask token a #revoked",
+            "ask token a b\u{fffd}",
             "ask",
             "ask certificate a b",
             "ask service-account a",
         ] {
-            let text = format!("ask token a b\n{line}");
-            assert_eq!(Clients::parse(&text).err(), Some(2), "{line}");
+            let clients = parse(&format!("ask token x first\n{line}\nask token y last"));
+
+            let is_named = matches!(clients.errors[..], [ClientFileError::Line { line: 2, .. }]);
+            assert!(is_named, "{line}");
+            assert_eq!(clients.by_token.len(), 2, "{line}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn file_of_clients_revokes_its_own_clients_only_if_it_stays_blank_or_missing() {
+        let spoilers: [fn(&Path); 3] = [
+            |file| std::fs::write(file, "").unwrap(),
+            |file| std::fs::write(file, b"\0\0").unwrap(),
+            |file| std::fs::remove_file(file).unwrap(),
+        ];
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("main.d")).unwrap();
+        let files = ["main", "main.d/a.clients"].map(|name| root.path().join(name));
+        let write_files = || {
+            std::fs::write(&files[0], b"# M\xfcller\nask token a main").unwrap();
+            std::fs::write(&files[1], "\u{feff}ask token b drop-in\r\n").unwrap();
+        };
+        let known = |clients: Clients| {
+            ["main", "drop-in"].map(|token| clients.with_token(token.as_bytes()).is_some())
+        };
+        write_files();
+        let first = Clients::read(&files[0]).await.unwrap();
+
+        for (file, remaining) in files.iter().zip([[false, true], [true, false]]) {
+            for spoil in spoilers {
+                spoil(file);
+                let for_good = first.read_again(&files[0]).await;
+                assert_eq!(known(for_good.unwrap()), remaining);
+
+                let (for_a_moment, ()) = tokio::join!(first.read_again(&files[0]), async {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    write_files();
+                });
+                assert_eq!(known(for_a_moment.unwrap()), [true, true]);
+            }
         }
     }
 }

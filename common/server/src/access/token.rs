@@ -12,11 +12,9 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use crate::config::{entries, read_text};
+use crate::credential_file::FILE_BYTES_MAX;
 use crate::finding::{Finding, FindingKind, FindingReporter, Level};
 use crate::reload::RELOAD_INTERVAL;
-
-/// The longest file of keys. It is enough for a million keys.
-const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// How long one request waits for a token file, which may be on a network volume that hangs.
 const READ_WAIT: Duration = Duration::from_millis(100);

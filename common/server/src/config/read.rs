@@ -116,9 +116,9 @@ impl PrunedSettingsTree {
     ) {
         if let Some(field) = message.strip_prefix("missing field ") {
             // A field that was removed for a wrong value has been reported already.
-            let missing = setting.original.child(field.trim_matches('`'));
-            if !self.removed.contains(&missing) {
-                errors.push(missing.to_string(), "nothing", "a value: it has no default");
+            let missing = setting.original.child(field.trim_matches('`')).to_string();
+            if !errors.has_any_at(&missing) {
+                errors.push(missing, "nothing", "a value: it has no default");
             }
             return;
         }
@@ -137,7 +137,7 @@ impl PrunedSettingsTree {
             return;
         }
 
-        // `key:` with nothing after it means that the key is not given, which is not an error.
+        // `key:` with nothing after it means that the key is not given, so its default applies.
         let value = self.value_mut(setting).map(|value| &*value);
         let is_given = value.is_some_and(|value| !value.is_null());
         if is_given || setting.current.is_empty() {

@@ -7,9 +7,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_yaml_ng::{Mapping, Value};
 
-use super::joined_entries;
 use super::key_path::{KeyPath, MAX_DEPTH};
 use super::lines::{line_of, nearest_line_of};
+use super::missing_values::{bare_keys, joined_entries, key_text};
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
@@ -20,6 +20,7 @@ pub const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The deepest nesting of brackets. Parsing time is quadratic in it.
 pub const OPEN_BRACKETS_MAX: usize = 1_000;
 const ENV_PREFIX: &str = "KVATLAS__";
+const NULLS: [&str; 4] = ["null", "Null", "NULL", "~"];
 
 /// Where settings come from. Later sources win: file, environment, overrides.
 #[derive(Clone, Debug, Default)]
@@ -102,14 +103,12 @@ impl Sources {
     /// Reads the configuration, then calls `check` to validate the relations between settings.
     /// `check` also runs after errors, with defaults in place of the wrong values.
     ///
-    /// Entries such as `{role:decode}` are no errors, and are returned beside the configuration.
-    ///
     /// # Errors
     /// All errors, each with the origin of its setting.
     pub fn load<T: DeserializeOwned + Serialize + Default>(
         &self,
         check: impl FnOnce(&T, &mut ValidationErrors),
-    ) -> Result<(T, ValidationErrors), ValidationErrors> {
+    ) -> Result<T, ValidationErrors> {
         let mut errors = ValidationErrors::new();
         let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
 
@@ -127,9 +126,13 @@ impl Sources {
             }
         }
 
+        let mut bare = bare_keys(&text, KeyPath::root());
         let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
-            if let Some(path) = apply(&mut tree, setting, &mut errors) {
+            if let Some(path) = apply(&mut tree, setting, &defaults, &mut errors) {
+                if !is_nested_too_deeply(&setting.text) {
+                    bare.extend(bare_keys(&setting.text, path.clone()));
+                }
                 applied.insert(path, setting);
             }
         }
@@ -140,6 +143,7 @@ impl Sources {
             .collect();
         let settings = read_all::<T>(tree.clone(), &defaults, raw_texts, &mut errors);
         if let Some(settings) = &settings {
+            check_bare_keys(&bare, &tree, settings, &mut errors);
             check(settings, &mut errors);
         }
 
@@ -150,16 +154,12 @@ impl Sources {
                 None => self.origin_in_file(&text, &tree, &path),
             }
         };
-        let mut joined = joined_entries::find(&tree);
-        joined.locate(origin_of);
+        errors.add_causes(joined_entries(&tree));
         errors.locate(origin_of);
 
         match settings {
-            Some(settings) if errors.is_empty() => Ok((settings, joined)),
-            _ => {
-                errors.add_causes(joined);
-                Err(errors.sorted())
-            }
+            Some(settings) if errors.is_empty() => Ok(settings),
+            _ => Err(errors.sorted()),
         }
     }
 
@@ -167,7 +167,7 @@ impl Sources {
     /// line of its section. `None` if there is no file.
     fn origin_in_file(&self, text: &str, tree: &Value, path: &KeyPath) -> Option<Origin> {
         let file = self.file.clone()?;
-        let line = if is_given(tree, path) {
+        let line = if value_at(tree, path).is_some() {
             line_of(text, path)
         } else {
             nearest_line_of(text, path)
@@ -270,14 +270,7 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
 
     let mut normalised = Mapping::new();
     for (key, value) in section {
-        let key = match key {
-            Value::String(text) => text,
-            other => {
-                let text = serde_yaml_ng::to_string(&other).unwrap_or_default();
-                text.trim_end().to_owned()
-            }
-        };
-
+        let key = key_text(&key);
         let default = defaults.get(&key).unwrap_or(&Value::Null);
         if !(value.is_null() && default.is_sequence()) {
             normalised.insert(key.into(), normalise(value, default));
@@ -292,6 +285,7 @@ fn normalise(tree: Value, defaults: &Value) -> Value {
 fn apply(
     tree: &mut Value,
     setting: &SettingOverride,
+    defaults: &Value,
     errors: &mut ValidationErrors,
 ) -> Option<KeyPath> {
     let mut wrong = |path: &str, saw: &str, want: &str| {
@@ -309,18 +303,63 @@ fn apply(
     if setting.text.len() as u64 > MAX_FILE_BYTES {
         return wrong(&path.to_string(), "more than 1 MiB", "less");
     }
+
+    // A value that is not valid YAML, or is nested too deeply, is taken as a string.
+    let yaml = Some(setting.text.as_str()).filter(|text| !is_nested_too_deeply(text));
+    let value = match yaml.map(serde_yaml_ng::from_str::<Value>) {
+        Some(Ok(value)) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
+        _ => Value::String(setting.text.clone()),
+    };
+
+    // That is what a script passes when a variable of its own is unset.
+    if value.is_null() && !NULLS.contains(&setting.text.trim()) {
+        let want = "a value, or `null` to unset the setting";
+        return wrong(&path.to_string(), "nothing", want);
+    }
+
     let Some(slot) = slot(tree, path.keys()) else {
         let saw = "a setting below one that has none";
         return wrong(&path.to_string(), saw, "the path of a section");
     };
-
-    // A value that is not valid YAML, or is nested too deeply, is taken as a string.
-    let yaml = Some(setting.text.as_str()).filter(|text| !is_nested_too_deeply(text));
-    *slot = match yaml.map(serde_yaml_ng::from_str::<Value>) {
-        Some(Ok(value)) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
-        _ => Value::String(setting.text.clone()),
-    };
+    merge(slot, value, value_at(defaults, path));
     Some(path.clone())
+}
+
+/// A section keeps the settings that `value` does not name, or `gateway={...}` would unset
+/// `gateway.keys`. Lists and maps, such as selectors, are replaced.
+fn merge(present: &mut Value, value: Value, default: Option<&Value>) {
+    let known = default.and_then(Value::as_mapping);
+    match (present, value, known) {
+        (Value::Mapping(section), Value::Mapping(given), Some(known)) if !known.is_empty() => {
+            for (key, value) in given {
+                let default = known.get(&key);
+                merge(section.entry(key).or_insert(Value::Null), value, default);
+            }
+        }
+        (present, value, _) => *present = value,
+    }
+}
+
+/// A key without a value takes its default. Without a default it would turn something off, and so it
+/// is an error.
+fn check_bare_keys(
+    bare: &[KeyPath],
+    tree: &Value,
+    settings: &impl Serialize,
+    errors: &mut ValidationErrors,
+) {
+    let in_effect = serde_yaml_ng::to_value(settings).unwrap_or(Value::Null);
+    let in_effect = normalise(in_effect, &Value::Null);
+
+    for path in bare {
+        let is_unset = value_at(tree, path).is_some_and(Value::is_null)
+            && value_at(&in_effect, path).is_none_or(Value::is_null);
+        let path = path.to_string();
+        if is_unset && !errors.has_any_at(&path) {
+            let want = "a value; to leave the setting unset, remove it or write `null`";
+            errors.push(path, "a key without a value", want);
+        }
+    }
 }
 
 /// The value at `keys`, created if it is missing. A list can grow by one element.
@@ -347,12 +386,11 @@ fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
     slot(next, below)
 }
 
-fn is_given(tree: &Value, path: &KeyPath) -> bool {
-    let found = path.keys().iter().try_fold(tree, |value, key| match value {
+fn value_at<'a>(tree: &'a Value, path: &KeyPath) -> Option<&'a Value> {
+    path.keys().iter().try_fold(tree, |value, key| match value {
         Value::Sequence(list) => list.get(key.parse::<usize>().ok()?),
         other => other.get(key),
-    });
-    found.is_some()
+    })
 }
 
 /// The nesting depth of sections and lists.

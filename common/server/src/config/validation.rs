@@ -104,13 +104,8 @@ impl ValidationErrors {
         checked
     }
 
-    pub(super) fn push_from(
-        &mut self,
-        path: &str,
-        saw: impl fmt::Display,
-        want: &str,
-        origin: Origin,
-    ) {
+    /// As [`Self::push`], for a value whose origin is known.
+    pub fn push_from(&mut self, path: &str, saw: impl fmt::Display, want: &str, origin: Origin) {
         self.list.push(ValidationError {
             path: path.to_owned(),
             saw: saw.to_string(),
@@ -127,6 +122,15 @@ impl ValidationErrors {
     #[must_use]
     pub fn list(&self) -> &[ValidationError] {
         &self.list
+    }
+
+    /// Whether an error concerns the setting at `path`, or one below it.
+    pub(super) fn has_any_at(&self, path: &str) -> bool {
+        let mut rests = self
+            .list
+            .iter()
+            .filter_map(|error| error.path.strip_prefix(path));
+        rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
     }
 
     /// Fills in where the values came from.

@@ -19,6 +19,7 @@ struct Demo {
     store: Store,
     models: BTreeMap<String, Model>,
     note: Option<String>,
+    labels: BTreeMap<String, String>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -55,6 +56,7 @@ impl Default for Demo {
             store: Store::Memory,
             models: BTreeMap::new(),
             note: Some("by default".to_owned()),
+            labels: BTreeMap::new(),
         }
     }
 }
@@ -99,7 +101,6 @@ fn load_file(
     Sources::new(path, pairs(overrides))
         .with_environment(pairs(variables))
         .load(check)
-        .map(|(demo, _joined_entries)| demo)
 }
 
 /// The message, with the file's name made the same for every run.
@@ -128,6 +129,77 @@ fn a_section_with_all_keys_commented_out_is_the_default() {
     let yaml = "scorer:\n  # fast: true\nconnect:\nmodels:\n";
     assert_eq!(load(yaml, &[], &[]).unwrap(), Demo::default());
     assert_eq!(load("note: ~\n", &[], &[]).unwrap().note, None);
+}
+
+#[test]
+fn key_without_a_value_is_an_error_unless_a_default_applies() {
+    assert_eq!(
+        load("scorer: {deadline: }\n", &[], &[]).unwrap(),
+        Demo::default()
+    );
+    assert!(load("note:\n", &[], &["note=given"]).is_ok());
+    assert!(
+        load(
+            "labels: {a: null}\nnote: null\nconnect:\n- # old\n",
+            &[],
+            &[]
+        )
+        .is_ok()
+    );
+
+    for (yaml, overrides, named) in [
+        (
+            "store: disk\nnote:\n",
+            &[][..],
+            "note: saw a key without a value",
+        ),
+        ("note: # to come\n", &[], "note: saw a key without a value"),
+        ("labels:\n  a: !env\n", &[], "labels.a: saw a key without"),
+        ("labels: {a: b, 7}", &[], "labels.7: saw a key without"),
+        ("labels: {'a:1': null}", &[], "after a colon and a space"),
+        (
+            "models: {a: {block_size: null}}",
+            &[],
+            "block_size: saw nothing",
+        ),
+        ("", &["labels={a: }"], "labels.a: saw a key without"),
+        ("nte:\n", &[], "nte: saw an unknown key"),
+    ] {
+        let seen = message(yaml, &[], overrides);
+
+        assert!(
+            seen.starts_with("1 mistake") && seen.contains(named),
+            "{seen}"
+        );
+    }
+}
+
+#[test]
+fn empty_variable_or_override_is_an_error_and_only_null_unsets() {
+    for text in ["", " ", "#keys"] {
+        for setting in ["note", "connect", "scorer"] {
+            let pair = format!("{setting}={text}");
+            let variable = format!("KVATLAS__{}", pair.to_uppercase());
+
+            for seen in [message("", &[&variable], &[]), message("", &[], &[&pair])] {
+                assert!(seen.contains(&format!("{setting}: saw nothing")), "{seen}");
+            }
+        }
+    }
+
+    let unset = load("note: a\n", &["KVATLAS__NOTE=null"], &[]);
+    assert_eq!(unset.unwrap().note, None);
+}
+
+#[test]
+fn override_of_a_section_keeps_its_other_settings_and_that_of_a_map_replaces_it() {
+    let yaml = "scorer: {fast: true}\nmodels: {a: {block_size: 1}}\n";
+    let overrides = ["scorer={max_prompts: 7}", "models={b: {block_size: 2}}"];
+
+    let demo = load(yaml, &[], &overrides).unwrap();
+
+    assert_eq!((demo.scorer.fast, demo.scorer.max_prompts), (true, 7));
+    assert_eq!(Vec::from_iter(demo.models.keys()), ["b"]);
 }
 
 #[test]

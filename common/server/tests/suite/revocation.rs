@@ -113,11 +113,11 @@ async fn revocation_aborts_http_download() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_stays_open_if_the_clients_file_breaks_or_changes_without_revocation() {
+async fn stream_stays_open_if_the_clients_file_changes_without_revoking_its_client() {
     let mut call = open(BY_TOKEN, silent_grpc).await;
     for list in [
         "administer token renamed s3cret\n",
-        "write token\n",
+        "write token\nwrite token scheduler s3cret\n",
         BY_ACCOUNT,
     ] {
         std::fs::write(&call.clients, list).unwrap();

@@ -22,8 +22,8 @@ use crate::gateway::{Body, Client, Programs, get, post, with_header};
 /// Names and regions.
 const CLUSTERS: [(&str, &str); 3] = [("paris", "eu"), ("frankfurt", "eu"), ("ohio", "us")];
 
-/// The keys `anywhere` and `in-eu` are clients'.
-const KEYS: &str = "anywhere\nin-eu regions=eu\nbetween peer=clusters\n";
+/// The keys `sk-anywhere` and `in-eu` are clients'.
+const KEYS: &str = "sk-anywhere\nin-eu regions=eu\nbetween peer=clusters\n";
 
 const ENGINES: usize = 2;
 const RUNNING_MAX: usize = 8;
@@ -192,7 +192,7 @@ impl Cluster {
     pub async fn has_queue(&self, waiting: f64) -> Result<()> {
         let line = format!("vllm:num_requests_waiting {waiting}\n");
         eventually(&line, async || {
-            let request = with_header(get(HOST, "/metrics"), "x-api-key", "anywhere");
+            let request = with_header(get(HOST, "/metrics"), "x-api-key", "sk-anywhere");
             let metrics = Client::once(self.address, request).await?.text();
             Ok(metrics.contains(&line).then_some(()))
         })

@@ -1,38 +1,34 @@
 //! API keys: those that clients must present, and the one for engines. Both files are reloaded
 //! periodically, so a new key takes effect within seconds.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use arc_swap::ArcSwapOption;
 use common_engine::EngineApiKey;
 use common_server::access::{bearer_token, digest};
-use common_server::config::{entries, read_text};
+use common_server::config::entries;
+use common_server::credential_file;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::metrics::Counter;
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
-use router_openai::{CLAIM_HEADERS, Refused, RefusedKind};
+use router_openai::{Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
 use crate::admit::key_line::{self, KeyAttributes};
 
-/// The longest file of keys. It is enough for a million keys.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-
-const ONLY_COMMENTS: &str = "the file has no key: it is all comments";
+const NO_KEY: &str = "the file has no key: it is empty, or all comments";
 
 /// Where Anthropic's clients send their key.
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
-
-/// The headers that name a priority for engines.
-const ENGINE_CLAIMS: [&str; 2] = ["x-override-priority", "x-vllm-priority"];
 
 /// A file with keys cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +44,8 @@ pub struct Keys {
     clients_file: Option<PathBuf>,
     /// `None`: clients need no key.
     clients: ArcSwapOption<KeyTable>,
+    /// Stays set when the last `tenant` leaves the file, because engines still have its prompts and objects.
+    has_tenants: AtomicBool,
     pub(crate) engines: EngineApiKey,
     findings: FindingReporter,
 }
@@ -55,14 +53,12 @@ pub struct Keys {
 #[derive(Debug, Default)]
 struct KeyTable {
     /// By digest, so that comparison time reveals nothing about a key. `None` for a plain key.
-    owners: HashMap<[u8; 32], Option<Arc<KeyOwner>>>,
+    owners: BTreeMap<[u8; 32], Option<Arc<KeyOwner>>>,
+    has_tenants: bool,
+    has_peers: bool,
     by_name: BTreeMap<String, Arc<KeyStats>>,
-    /// Keys that stand twice with different attributes, which makes them invalid.
-    contradicted: Vec<[u8; 32]>,
     /// The first line that was left out.
     wrong: Option<String>,
-    /// The first line that is probably meant otherwise.
-    first_warning: Option<String>,
 }
 
 /// The counts of the keys that have one name.
@@ -91,6 +87,10 @@ pub(crate) struct AdmittedKeyHandle {
 }
 
 impl AdmittedKeyHandle {
+    pub(crate) fn digest(&self) -> [u8; 32] {
+        self.digest
+    }
+
     pub(crate) fn is_revoked(&self) -> bool {
         let clients = self.keys.clients.load();
         let table = clients.as_deref();
@@ -132,39 +132,40 @@ pub(crate) struct CheckedKey {
 }
 
 impl KeyTable {
-    /// Names keep their counts from `before`.
+    /// Names keep their counts from `before`. A wrong line costs only its own key, so that it cannot
+    /// keep a revoked key valid.
     fn of(text: &str, before: &Self) -> Self {
         let mut table = Self::default();
+        let mut disabled = Vec::new();
         for (number, line) in entries(text) {
-            if let Err(why) = table.add_line(number, &line.replace('\t', " "), before)
-                && table.wrong.is_none()
-            {
-                table.wrong = Some(format!("line {number}: {why}"));
+            if let Err(why) = table.add_line(&line.replace('\t', " "), before) {
+                table
+                    .wrong
+                    .get_or_insert_with(|| format!("line {number}: {why}"));
+                disabled.push(key_line::split(line).0);
             }
         }
 
-        for key in &table.contradicted {
-            table.owners.remove(key);
+        // Another line may have the same key, without the restrictions that the wrong line means.
+        for key in disabled {
+            table.owners.remove(&digest(key.as_bytes()));
         }
         table
     }
 
-    fn add_line(&mut self, number: usize, line: &str, before: &Self) -> Result<(), String> {
+    fn add_line(&mut self, line: &str, before: &Self) -> Result<(), String> {
         let (key, attributes) = key_line::parse(line)?;
-        if self.first_warning.is_none() {
-            let warning = key_line::warning(key, attributes.as_ref());
-            self.first_warning = warning.map(|warning| format!("line {number}: {warning}"));
-        }
 
         let key = digest(key.as_bytes());
         if let Some(known) = self.owners.get(&key)
             && known.as_ref().map(|owner| &owner.attributes) != attributes.as_ref()
         {
-            self.contradicted.push(key);
             return Err("it appears twice, with different attributes".to_owned());
         }
 
         let owner = attributes.map(|attributes| {
+            self.has_tenants |= attributes.tenant.is_some();
+            self.has_peers |= attributes.is_peer;
             let stats = attributes.name().map(str::to_owned).map(|name| {
                 let kept = before.by_name.get(&name).cloned().unwrap_or_default();
                 Arc::clone(self.by_name.entry(name).or_insert(kept))
@@ -176,22 +177,17 @@ impl KeyTable {
     }
 
     fn finding(&self, path: &Path) -> Option<Finding> {
-        if let Some(wrong) = self.wrong.clone() {
-            return Some(finding(path, Level::Error, wrong, "that key is not valid"));
-        }
+        let meanwhile = if self.owners.is_empty() {
+            "nobody is admitted"
+        } else {
+            "that key is not valid"
+        };
+        Some(finding(path, self.mistake()?, meanwhile))
+    }
 
-        if self.owners.is_empty() {
-            let seen = ONLY_COMMENTS.to_owned();
-            return Some(finding(path, Level::Error, seen, "nobody is admitted"));
-        }
-
-        let first_warning = self.first_warning.clone()?;
-        Some(finding(
-            path,
-            Level::Warning,
-            first_warning,
-            "the line counts as it is written",
-        ))
+    fn mistake(&self) -> Option<&str> {
+        let no_key = self.owners.is_empty().then_some(NO_KEY);
+        self.wrong.as_deref().or(no_key)
     }
 }
 
@@ -199,7 +195,8 @@ impl Keys {
     /// `clients` has one key per line, each with or without attributes. `engines` has one key.
     ///
     /// # Errors
-    /// If a file cannot be read, or has no line with a key. A wrong line is a finding.
+    /// If a file cannot be read, or has no valid key, so that a rollout stops at it. A wrong line
+    /// beside a valid key is a finding.
     pub fn read(clients: Option<PathBuf>, engines: Option<PathBuf>) -> Result<Self, KeyFileError> {
         let keys = Self {
             clients_file: clients,
@@ -208,7 +205,12 @@ impl Keys {
         };
 
         if let Some(path) = &keys.clients_file {
-            keys.refresh(path, Ok(keys.load_at_start(path)?));
+            let text = credential_file::read_blocking(path);
+            let table = keys.install(path, &text.map_err(|source| unusable(path, source))?);
+            if table.owners.is_empty() {
+                let mistake = table.mistake().unwrap_or_default();
+                return Err(unusable(path, io::Error::other(mistake)));
+            }
         }
         if let (EngineApiKey::File(file), Some(path)) = (&keys.engines, engines) {
             file.read().map_err(|source| unusable(&path, source))?;
@@ -216,89 +218,80 @@ impl Keys {
         Ok(keys)
     }
 
-    /// For a check before a start. Returns a note on a line that is probably meant otherwise.
+    /// For a check before a start.
     ///
     /// # Errors
     /// As [`Self::read`], and for a wrong line.
     pub fn check_files(
         clients: Option<PathBuf>,
         engines: Option<PathBuf>,
-    ) -> Result<Option<String>, KeyFileError> {
-        let keys = Self::read(None, engines)?;
-        let Some(path) = clients else { return Ok(None) };
+    ) -> Result<(), KeyFileError> {
+        let keys = Self::read(clients, engines)?;
 
-        let table = keys.load_at_start(&path)?;
-        match table.wrong {
-            Some(wrong) => Err(unusable(&path, io::Error::other(wrong))),
-            None => Ok(table.first_warning),
+        let table = keys.clients.load_full().unwrap_or_default();
+        match (&keys.clients_file, table.mistake()) {
+            (Some(path), Some(mistake)) => Err(unusable(path, io::Error::other(mistake))),
+            _ => Ok(()),
         }
     }
 
-    /// Reloads the files until `stop`. The last keys of an unreadable or empty file stay in use.
+    /// Reloads the clients' keys until `stop`.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
         let mut loaded_text = None;
         while stop.run_until_cancelled(timer.due()).await.is_some() {
-            // On a blocking thread, so that a file that hangs holds up no request.
-            let keys = Arc::clone(&self);
-            let reloading = tokio::task::spawn_blocking(move || keys.reload(loaded_text));
-            let reloaded = stop.run_until_cancelled(reloading).await;
-            loaded_text = reloaded.and_then(Result::ok).flatten();
+            let reloading = Arc::clone(&self).reload(loaded_text);
+            loaded_text = stop.run_until_cancelled(reloading).await.flatten();
         }
     }
 
     /// Takes and returns the text of the keys in use, if it is known.
-    fn reload(&self, loaded_text: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let path = self.clients_file.as_ref()?;
+    async fn reload(self: Arc<Self>, loaded_text: Option<String>) -> Option<String> {
+        let path = self.clients_file.clone()?;
 
-        // To compare a large file is far cheaper than to hash each of its keys.
-        let text = std::fs::read(path).ok();
-        if text.is_some() && text == loaded_text {
-            return text;
-        }
-
-        let table = self.load(path);
-        let is_loaded = table.is_ok() && std::fs::read(path).ok() == text;
-        self.refresh(path, table);
-        text.filter(|_| is_loaded)
-    }
-
-    /// A gateway that would admit nobody does not start, so that a rollout stops at it.
-    fn load_at_start(&self, path: &Path) -> Result<KeyTable, KeyFileError> {
-        let table = self.load(path).map_err(|source| unusable(path, source))?;
-        if table.owners.is_empty() && table.wrong.is_none() {
-            return Err(unusable(path, io::Error::other(ONLY_COMMENTS)));
-        }
-        Ok(table)
-    }
-
-    fn load(&self, path: &Path) -> io::Result<KeyTable> {
-        // A file is empty for a moment while it is overwritten, but comments are deliberate.
-        let text = read_text(path, FILE_BYTES_MAX)?;
-        if text.trim().is_empty() {
-            return Err(io::Error::other("the file has no key: it is empty"));
-        }
-
-        let before = self.clients.load_full().unwrap_or_default();
-        Ok(KeyTable::of(&text, &before))
-    }
-
-    /// A wrong line costs only its own key, so that it cannot keep a revoked key valid.
-    fn refresh(&self, path: &Path, loaded: io::Result<KeyTable>) {
-        let finding = match loaded {
-            Err(error) => Some(finding(
-                path,
-                Level::Error,
-                error.to_string(),
-                "its last keys stay valid",
-            )),
-            Ok(table) => {
-                let finding = table.finding(path);
-                self.clients.store(Some(Arc::new(table)));
-                finding
+        let read = credential_file::retry_until(
+            || credential_file::read(&path),
+            |read| read.as_ref().is_ok_and(|text| !text.trim().is_empty()),
+        );
+        let text = match read.await {
+            Ok(text) => text,
+            Err(error) => {
+                self.handle_unreadable(&path, &error);
+                return None;
             }
         };
-        self.findings.set(Vec::from_iter(finding));
+
+        // To compare a large file is far cheaper than to hash each of its keys.
+        if loaded_text.as_ref() == Some(&text) {
+            return loaded_text;
+        }
+        let installing = tokio::task::spawn_blocking(move || {
+            self.install(&path, &text);
+            text
+        });
+        installing.await.ok()
+    }
+
+    fn install(&self, path: &Path, text: &str) -> Arc<KeyTable> {
+        let before = self.clients.load_full().unwrap_or_default();
+        let table = Arc::new(KeyTable::of(text, &before));
+
+        self.has_tenants
+            .fetch_or(table.has_tenants, Ordering::SeqCst);
+        self.clients.store(Some(Arc::clone(&table)));
+        self.findings.set(Vec::from_iter(table.finding(path)));
+        table
+    }
+
+    fn handle_unreadable(&self, path: &Path, error: &io::Error) {
+        let meanwhile = if credential_file::is_system_fault(error) {
+            "its last keys stay valid"
+        } else {
+            self.clients.store(Some(Arc::default()));
+            "nobody is admitted"
+        };
+        self.findings
+            .set(vec![finding(path, &error.to_string(), meanwhile)]);
     }
 
     /// The counts of the names that have had a request, in the order of the names.
@@ -311,6 +304,35 @@ impl Keys {
             .filter(|(_, stats)| stats.requests.get() > 0)
             .map(|(name, stats)| (name.clone(), Arc::clone(stats)))
             .collect()
+    }
+
+    pub(crate) fn has_tenants(&self) -> bool {
+        self.has_tenants.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        let clients = self.clients.load();
+        clients.as_deref().is_some_and(|table| table.has_peers)
+    }
+
+    /// The digests that begin with `start`, among those of the keys with this `tenant` attribute.
+    pub(crate) fn digests_of(&self, tenant: Option<&str>, start: [u8; 4]) -> Vec<[u8; 32]> {
+        let table = self.clients.load_full().unwrap_or_default();
+        let mut least = [0; 32];
+        least[..start.len()].copy_from_slice(&start);
+
+        let mut digests = Vec::new();
+        let from_least = table.owners.range(least..);
+        for (digest, owner) in from_least.take_while(|(digest, _)| digest.starts_with(&start)) {
+            if owner
+                .as_ref()
+                .and_then(|owner| owner.attributes.tenant.as_deref())
+                == tenant
+            {
+                digests.push(*digest);
+            }
+        }
+        digests
     }
 
     pub(crate) fn are_required(&self) -> bool {
@@ -338,13 +360,6 @@ impl Keys {
             });
         }
 
-        // A key with attributes sets the tenant and the priority, so its client may not.
-        if checked.owner.is_some() {
-            for name in CLAIM_HEADERS.into_iter().chain(ENGINE_CLAIMS) {
-                headers.remove(name);
-            }
-        }
-
         let for_engines = self.engines.header();
         if clients.is_some() || for_engines.is_some() {
             headers.remove(AUTHORIZATION);
@@ -368,12 +383,12 @@ fn sent_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 }
 
 /// `meanwhile` says what holds until the file is repaired.
-fn finding(path: &Path, level: Level, seen: String, meanwhile: &str) -> Finding {
+fn finding(path: &Path, seen: &str, meanwhile: &str) -> Finding {
     Finding {
-        level,
+        level: Level::Error,
         kind: FindingKind::InvalidApiKeys,
         subject: format!("gateway.keys {}", path.display()),
-        seen,
+        seen: seen.to_owned(),
         expected: "lines of KEY [name=NAME] [tenant=NAME] [priority=NUMBER] [models=A,B] \
                    [regions=A,B] [peer=NAME] [requests=NUMBER] [ttft=TIME] [administration=true]"
             .to_owned(),
@@ -390,105 +405,142 @@ fn unusable(path: &Path, source: io::Error) -> KeyFileError {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::time::Duration;
+
+    use tempfile::TempDir;
+
     use super::*;
 
     #[test]
-    fn key_file_reload_revokes_keys_keeps_counters_and_reports_errors() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keys");
+    fn tenants_stay_isolated_after_the_last_one_has_left_the_file() {
+        let keys = Keys::default();
+        let has_tenants_after = |text| {
+            keys.install(Path::new("keys"), text);
+            keys.has_tenants()
+        };
 
-        std::fs::write(&path, "# ours\na name=ann\nb priority=x\n").unwrap();
-        let wrong = Keys::check_files(Some(path.clone()), None).unwrap_err();
-        assert_eq!(
-            wrong.source.to_string(),
-            "line 3: `priority` is not a whole number"
-        );
+        assert!(!has_tenants_after("sk-1 name=lab"));
+        assert!(has_tenants_after("sk-1 tenant=lab"));
+        assert!(has_tenants_after("sk-1 name=lab"));
+    }
 
-        for line in ["a model=q", "a,name=ann", "\"a\"", "- a", "a ann"] {
-            std::fs::write(&path, line).unwrap();
-            let note = Keys::check_files(Some(path.clone()), None).unwrap();
-            assert!(
-                note.is_some_and(|note| note.starts_with("line 1")),
-                "{line}"
-            );
+    struct KeyFile {
+        path: PathBuf,
+        keys: Arc<Keys>,
+        _folder: TempDir,
+    }
+
+    impl KeyFile {
+        fn with(text: &str) -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("keys");
+            fs::write(&path, text).unwrap();
+
+            Self {
+                keys: Arc::new(Keys::read(Some(path.clone()), None).unwrap()),
+                path,
+                _folder: folder,
+            }
         }
 
-        std::fs::write(&path, "a name=ann\nb\n").unwrap();
-        let keys = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
-        let check = |key| {
-            keys.check(&mut HeaderMap::from_iter([(
-                API_KEY,
-                HeaderValue::from_static(key),
-            )]))
-        };
-        check("a")
-            .unwrap()
-            .owner
-            .unwrap()
-            .stats
-            .as_ref()
-            .unwrap()
-            .requests
-            .inc();
+        async fn reload(&self) {
+            Arc::clone(&self.keys).reload(None).await;
+        }
 
-        for (text, valid, level) in [
-            (" \n", [true, true, false], Some(Level::Error)),
-            (
-                "b models=\nc name=ann\n",
-                [false, false, true],
-                Some(Level::Error),
-            ),
-            (
-                "a\na models=q\na\nc name=ann\n",
-                [false, false, true],
-                Some(Level::Error),
-            ),
-            (
-                "b nmae=bob\nc name=ann\n",
-                [false, false, true],
-                Some(Level::Warning),
-            ),
-            ("b\nb\nc name=ann\n", [false, true, true], None),
-        ] {
-            std::fs::write(&path, text).unwrap();
-            keys.refresh(&path, keys.load(&path));
+        fn check(&self, key: &'static str) -> Option<CheckedKey> {
+            let mut headers = HeaderMap::from_iter([(API_KEY, HeaderValue::from_static(key))]);
+            self.keys.check(&mut headers).ok()
+        }
 
-            assert_eq!(
-                ["a", "b", "c"].map(|key| check(key).is_ok()),
-                valid,
-                "{text}"
-            );
+        fn finding(&self) -> Option<Finding> {
             let mut found = common_server::finding::current().into_iter();
-            let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
-            assert_eq!(found.map(|found| found.level), level, "{text}");
-            assert_eq!(keys.stats()[0].1.requests.get(), 1);
+            found.find(|found| found.subject.ends_with(self.path.to_str().unwrap()))
         }
     }
 
+    #[tokio::test]
+    async fn key_file_reload_revokes_keys_and_a_wrong_line_costs_only_its_own_key() {
+        let file = KeyFile::with("sk-a name=ann\nsk-b\n");
+        let ann = file.check("sk-a").unwrap().owner.unwrap();
+        ann.stats.as_ref().unwrap().requests.inc();
+
+        for (lines, is_b_valid, is_reported) in [
+            (&b"sk-b models="[..], false, true),
+            (b"sk-b nmae=bob", false, true),
+            (b"sk-b\nsk-b models=q\nsk-b", false, true),
+            (b"sk-b\nsk-b tennant=lab", false, true),
+            (b"api_key\nsk-b", true, true),
+            (b"sk-b # M\xfcller", true, false),
+            (b"sk-b\nsk-b", true, false),
+        ] {
+            fs::write(&file.path, [lines, b"\nsk-c name=ann\n"].concat()).unwrap();
+            file.reload().await;
+
+            let lines = String::from_utf8_lossy(lines);
+            let valid = ["sk-a", "api_key", "sk-b", "sk-c"].map(|key| file.check(key).is_some());
+            assert_eq!(valid, [false, false, is_b_valid, true], "{lines}");
+            assert_eq!(file.finding().is_some(), is_reported, "{lines}");
+            assert_eq!(file.keys.stats()[0].1.requests.get(), 1);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_file_that_stays_without_a_key_admits_nobody_and_starts_no_gateway() {
+        let spoilers: [fn(&Path); 5] = [
+            |path| fs::write(path, "# leaked: sk-1\n").unwrap(),
+            |path| fs::write(path, "[support]\n").unwrap(),
+            |path| fs::write(path, " \n").unwrap(),
+            |path| fs::write(path, "s\0k\0").unwrap(),
+            |path| fs::remove_file(path).unwrap(),
+        ];
+        for spoil in spoilers {
+            let file = KeyFile::with("sk-1\n");
+            let used = file.check("sk-1").unwrap().key.unwrap();
+
+            spoil(&file.path);
+            file.reload().await;
+
+            assert!(used.is_revoked());
+            assert!(file.check("sk-1").is_none());
+            assert!(file.keys.check(&mut HeaderMap::new()).is_err());
+            assert!(file.finding().unwrap().fix.ends_with("nobody is admitted"));
+            assert!(Keys::read(Some(file.path.clone()), None).is_err());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_file_that_is_blank_for_a_moment_revokes_nothing() {
+        let file = KeyFile::with("sk-1\n");
+        fs::write(&file.path, "").unwrap();
+
+        tokio::join!(file.reload(), async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert!(file.check("sk-1").is_some());
+            fs::write(&file.path, "sk-1\n").unwrap();
+        });
+
+        assert!(file.check("sk-1").is_some());
+    }
+
     #[test]
-    fn a_file_of_comments_admits_nobody_and_a_missing_one_keeps_the_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keys");
-        let headers = || HeaderMap::from_iter([(API_KEY, HeaderValue::from_static("sk-1"))]);
-        std::fs::write(&path, "sk-1\n").unwrap();
-        let keys = Arc::new(Keys::read(Some(path.clone()), None).unwrap());
-        let used = keys.check(&mut headers()).unwrap().key.unwrap();
+    fn key_file_revokes_nothing_while_the_process_is_out_of_descriptors() {
+        const EMFILE: i32 = 24;
+        let file = KeyFile::with("sk-1\n");
 
-        std::fs::remove_file(&path).unwrap();
-        keys.refresh(&path, keys.load(&path));
-        assert!(!used.is_revoked());
+        let error = io::Error::from_raw_os_error(EMFILE);
+        file.keys.handle_unreadable(&file.path, &error);
 
-        std::fs::write(&path, "# leaked: sk-1\n\n").unwrap();
-        keys.refresh(&path, keys.load(&path));
-        assert!(used.is_revoked());
-        let mut found = common_server::finding::current().into_iter();
-        let found = found.find(|found| found.subject.ends_with(path.to_str().unwrap()));
-        assert_eq!(found.unwrap().seen, ONLY_COMMENTS);
+        assert!(file.check("sk-1").is_some() && file.finding().is_some());
+    }
 
-        assert!(keys.check(&mut headers()).is_err());
-        assert!(keys.check(&mut HeaderMap::new()).is_err());
+    #[test]
+    fn key_file_check_names_a_wrong_line_that_a_gateway_starts_with() {
+        let file = KeyFile::with("# ours\nsk-a name=ann\nsk-b priority=x\n");
 
-        assert!(Keys::read(Some(path.clone()), None).is_err());
-        assert!(Keys::check_files(Some(path), None).is_err());
+        let wrong = Keys::check_files(Some(file.path), None).unwrap_err();
+
+        let expected = "line 3: `priority` is not a whole number";
+        assert_eq!(wrong.source.to_string(), expected);
     }
 }

@@ -8,7 +8,6 @@
 //! sk-c47e…  peer=us-east
 //! ```
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,12 +29,15 @@ const ATTRIBUTES: [&str; 9] = [
 ];
 const NAME_BYTES_MAX: usize = 128;
 
-/// The length of a word that may be a heading. Generated keys are longer.
-const HEADING_LETTERS: RangeInclusive<usize> = 3..=15;
+/// The longest word that may be a heading. Generated keys are longer.
+const HEADING_CHARS_MAX: usize = 15;
+const KEY_MARKS: [&str; 4] = ["sk", "key", "token", "secret"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyAttributes {
     pub(crate) client: KnownClient,
+    /// The attribute `tenant`, which gives the key a cache and stored objects apart from others.
+    pub(crate) tenant: Option<Arc<str>>,
     /// `None`: all.
     pub(crate) models: Option<AllowedModels>,
     /// With commas between them. `None`: all.
@@ -85,15 +87,18 @@ impl AllowedModels {
     }
 }
 
-/// A line without any attribute is all key, also with spaces in it. Errors never quote the line.
+/// The line's key and its other words. Of a wrong line, that is the key which it probably means.
+pub(crate) fn split(line: &str) -> (&str, &str) {
+    line.split_once(char::is_whitespace).unwrap_or((line, ""))
+}
+
+/// Errors never quote the line.
 pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String> {
-    if !line.split_whitespace().any(is_attribute) {
-        return Ok((line, None));
+    let (key, rest) = split(line);
+    check_key(key, rest.is_empty())?;
+    if rest.is_empty() {
+        return Ok((key, None));
     }
-    let (key, rest) = match line.split_once(char::is_whitespace) {
-        Some((key, rest)) if !is_attribute(key) => (key, rest),
-        _ => return Err("it does not begin with a key".to_owned()),
-    };
 
     // A list may have spaces after its commas.
     let rest = rest.replace(", ", ",");
@@ -121,6 +126,9 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
     if models.is_some_and(|list| list.contains('=')) {
         return Err("`models` has an `=`; attributes are separated by spaces".to_owned());
     }
+    if models.is_some_and(|list| list.split(',').any(has_inner_star)) {
+        return Err("`models` has a `*` that does not end a name".to_owned());
+    }
     let Ok(priority) = priority.map(str::parse).transpose() else {
         return Err("`priority` is not a whole number".to_owned());
     };
@@ -139,6 +147,7 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
             ttft_objective: ttft.map(parse_ttft).transpose()?,
             has_awaited_model: false,
         },
+        tenant: tenant.map(Arc::from),
         models: models.map(AllowedModels::of),
         regions: regions.map(str::to_owned),
         is_peer: peer.is_some(),
@@ -147,35 +156,53 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
     Ok((key, Some(attributes)))
 }
 
-/// Why a valid line is probably meant otherwise.
-pub(crate) fn warning(key: &str, attributes: Option<&KeyAttributes>) -> Option<&'static str> {
-    let models = attributes.and_then(|attributes| attributes.models.as_ref());
-    let has_inner_star = |name: &String| name.strip_suffix('*').unwrap_or(name).contains('*');
-
-    if key.contains([' ', ',', '"', '\'']) {
-        Some("the key has spaces, commas or quotes")
-    } else if attributes.is_none() && is_like_heading(key) {
-        Some("the key looks like a heading and is easy to guess; a comment begins with `#`")
+/// Refuses the words that nobody has meant as a key, because anybody could guess them.
+fn check_key(key: &str, stands_alone: bool) -> Result<(), &'static str> {
+    if is_attribute(key) {
+        Err("it does not begin with a key")
+    } else if key.contains([',', ';', '|', '"', '\'']) {
+        Err(
+            "the key has a quote, a comma or another separator; write it bare, with spaces before its attributes",
+        )
+    } else if key.contains(char::REPLACEMENT_CHARACTER) {
+        Err("the key is not UTF-8; save the file as UTF-8")
+    } else if has_markup(key) || (stands_alone && is_short_name(key)) {
+        Err(
+            "it looks like a heading; begin a comment with `#`, and generate a key with `openssl rand -hex 16`",
+        )
     } else if key.trim_end_matches('=').contains('=') {
         // Only the padding of Base64 is usual.
-        Some("the key has an `=`, as if it began with a variable's name")
-    } else if models.is_some_and(|models| models.0.iter().any(has_inner_star)) {
-        Some("`models` has a `*` that is no wildcard, because it does not end a name")
+        Err("the key has an `=`; write it without a variable's name")
     } else {
-        None
+        Ok(())
     }
 }
 
-/// Such as `[support]`, `keys:`, `---`, or a word above a column.
-fn is_like_heading(line: &str) -> bool {
-    let has_markup = line.starts_with(['[', '<', '*', ';']) || line.ends_with(':');
-    let is_rule = !line.contains(char::is_alphanumeric);
+/// Such as `[support]`, `keys:` or `---`.
+fn has_markup(word: &str) -> bool {
+    word.starts_with(['[', '<', '*'])
+        || word.ends_with(':')
+        || !word.contains(char::is_alphanumeric)
+}
 
-    let name = line.to_lowercase().replace("api-", "api_");
-    let is_word = HEADING_LETTERS.contains(&name.chars().count())
-        && name.chars().all(|char| char.is_alphabetic() || char == '_');
+/// Such as `api_key` above a column, `==support==`, `prod-keys` or `team1`.
+fn is_short_name(word: &str) -> bool {
+    let word = word.trim_matches(|char: char| !char.is_alphanumeric());
+    let word = word.to_lowercase().replace("api-", "api_");
 
-    has_markup || is_rule || is_word
+    // People write such keys by hand, as `sk-ann` or `my-secret-key`.
+    let is_marked_as_key =
+        word.contains('-') && word.split('-').any(|part| KEY_MARKS.contains(&part));
+    let is_name = word
+        .trim_end_matches(char::is_numeric)
+        .chars()
+        .all(|char| char.is_alphabetic() || "_-".contains(char));
+
+    is_name && !is_marked_as_key && word.chars().count() <= HEADING_CHARS_MAX
+}
+
+fn has_inner_star(name: &str) -> bool {
+    name.strip_suffix('*').unwrap_or(name).contains('*')
 }
 
 fn is_attribute(word: &str) -> bool {
@@ -242,35 +269,57 @@ mod tests {
     }
 
     #[test]
-    fn suspicious_key_line_gets_a_warning() {
-        for (line, gets_a_warning) in [
-            ("OPENAI_API_KEY=sk-1", true),
-            ("sk-1 models=*-8B", true),
-            ("key", true),
-            ("API-Keys", true),
-            ("[support]", true),
-            ("team-2:", true),
-            ("-----", true),
-            ("sk-support", false),
-            ("qHzXbTreWkLmPaVdYcNs", false),
-            ("c2stMQ==", false),
-            ("sk-1 models=Qwen*,*", false),
+    fn key_line_that_would_be_misread_is_an_error() {
+        for line in [
+            "key",
+            "EU",
+            "API-Keys",
+            "API keys",
+            "[support]",
+            "[support] tenant=support",
+            "==support==",
+            "```text",
+            "team-2:",
+            "team-a",
+            "team1",
+            "prod-keys",
+            "API-Key",
+            "-----",
+            "key,name",
+            "key;name",
+            "OPENAI_API_KEY=",
+            "OPENAI_API_KEY=sk-1",
+            "\"sk-1\"",
+            "- sk-1",
+            "sk-1 ann",
+            "sk-1,name=ann",
+            "sk-1 tennant=lab",
+            "sk-1 Tenant=lab",
+            "sk-1 tenant = lab",
+            "sk-1 models=*-8B",
+            "sk-1\u{fffd}",
         ] {
-            let (key, attributes) = parse(line).unwrap();
-
-            assert_eq!(
-                warning(key, attributes.as_ref()).is_some(),
-                gets_a_warning,
-                "{line}"
-            );
+            assert!(parse(line).is_err(), "{line}");
         }
     }
 
     #[test]
-    fn a_line_without_attributes_is_all_key() {
-        for line in ["sk-1", "bmFtZQ==", "a pass phrase", "a=b c=d"] {
+    fn key_line_takes_the_keys_that_people_generate() {
+        for line in [
+            "sk-support",
+            "token-abc123",
+            "my-secret-key",
+            "s3cret",
+            "correct-horse-battery",
+            "qHzXbTreWkLmPaVdYcNs",
+            "/2stM+Q7bmFtZQ==",
+            "-x_9Tq3ZkP0",
+            "550e8400-e29b-41d4-a716-446655440000",
+            "eyJhbGciOiJIUzI1NiJ9.e30.c2ln",
+        ] {
             assert_eq!(parse(line), Ok((line, None)));
         }
+        assert!(parse("sk-1 models=Qwen*,*").is_ok());
     }
 
     #[test]

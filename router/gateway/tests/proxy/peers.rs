@@ -118,7 +118,7 @@ async fn regions_hold_for_retries_whatever_a_client_sends() {
         TestEngine::start("q", good).await,
     );
     let us = cluster(Some("us"), &[works.address], Vec::new(), Keys::default()).await;
-    let clients = file("free\nheld regions=eu\n");
+    let clients = file("sk-free\nheld regions=eu\n");
     let peers = vec![peer("us", us.address, None, None)];
     let eu = cluster(Some("eu"), &[fails.address], peers, keys(&clients)).await;
     let ask = async |key: &str, more: &str| {
@@ -131,13 +131,13 @@ async fn regions_hold_for_retries_whatever_a_client_sends() {
         ("held", "x-kvatlas-regions: eu, us\r\n", "500"),
         ("held", "connection: x-kvatlas-regions\r\n", "500"),
         ("held", "x-kvatlas-regions: us\r\n", "403"),
-        ("free", "x-kvatlas-regions: eu\r\n", "500"),
+        ("sk-free", "x-kvatlas-regions: eu\r\n", "500"),
         (
-            "free",
+            "sk-free",
             "x-kvatlas-regions: eu\r\nx-kvatlas-regions: eu,us\r\n",
             "500",
         ),
-        ("free", "x-kvatlas-regions: \r\n", "403"),
+        ("sk-free", "x-kvatlas-regions: \r\n", "403"),
     ] {
         assert_eq!(ask(key, more).await, status, "{key} {more}");
     }
@@ -151,9 +151,9 @@ async fn regions_hold_for_retries_whatever_a_client_sends() {
         .await;
     assert_eq!(works.count(), 0);
 
-    assert_eq!(ask("free", "").await, "200");
+    assert_eq!(ask("sk-free", "").await, "200");
     let before = fails.count();
-    assert_eq!(ask("free", "x-kvatlas-regions: us\r\n").await, "200");
+    assert_eq!(ask("sk-free", "x-kvatlas-regions: us\r\n").await, "200");
     assert_eq!(fails.count(), before);
 }
 
@@ -232,11 +232,11 @@ async fn key_model_restrictions_apply_at_a_peer() {
     .await;
     let (peers, clients) = (
         vec![peer("there", there.address, None, None)],
-        file("a models=q\nb\n"),
+        file("a models=q\nsk-b\n"),
     );
     let front = cluster(None, &[], peers, keys(&clients)).await;
 
-    for (key, is_shown) in [("a", false), ("b", true)] {
+    for (key, is_shown) in [("a", false), ("sk-b", true)] {
         let key = format!("x-api-key: {key}\r\n");
         let answer = front.ask("GET /v1/responses/resp_1", &key, "").await;
         assert_eq!(answer.ends_with("good"), is_shown, "{answer}");
@@ -265,7 +265,7 @@ async fn saturated_peer_is_skipped_and_the_chosen_peer_gets_no_client_credential
         TestEngine::start("", |asked| mock_peer(asked, 6)).await,
         TestEngine::start("", |asked| mock_peer(asked, 5)).await,
     );
-    let (clients, key) = (file("client priority=7\n"), file("for-the-peer"));
+    let (clients, key) = (file("sk-client priority=7\n"), file("for-the-peer"));
     let peers = vec![
         peer("full", full.address, None, None),
         peer("idle", idle.address, None, Some(key.path())),
@@ -273,7 +273,7 @@ async fn saturated_peer_is_skipped_and_the_chosen_peer_gets_no_client_credential
     let front = cluster(None, &[], peers, keys(&clients)).await;
 
     for _ in 0..8 {
-        let headers = "x-api-key: client\r\nx-kvatlas-client: 1 99\r\n";
+        let headers = "x-api-key: sk-client\r\nx-kvatlas-client: 1 99\r\n";
         let answer = front.ask(CHAT, headers, r#"{"model":"far"}"#).await;
 
         for part in [
@@ -352,7 +352,7 @@ async fn clients_can_read_the_mean_load_and_only_peers_the_cache_keys() {
             .await
             .address,
     ];
-    let clients = file("client\nother peer=us\n");
+    let clients = file("sk-client\nother peer=us\n");
     let gateway = cluster(None, &engines, Vec::new(), keys(&clients)).await;
     let get = async |path: &str, key: &str| {
         let (line, key) = (format!("GET {path}"), format!("x-api-key: {key}\r\n"));
@@ -360,21 +360,21 @@ async fn clients_can_read_the_mean_load_and_only_peers_the_cache_keys() {
     };
 
     for path in ["/metrics", "/metrics?model=q"] {
-        let metrics = get(path, "client").await;
+        let metrics = get(path, "sk-client").await;
         assert!(
             metrics.contains("waiting 4\n") && metrics.contains("running 1\n"),
             "{metrics}"
         );
     }
     assert!(
-        !get("/metrics?model=other", "client")
+        !get("/metrics?model=other", "sk-client")
             .await
             .contains("vllm:")
     );
     assert!(get("/metrics", "none").await.starts_with("HTTP/1.1 401"));
 
     assert!(
-        get("/kvatlas/keys", "client")
+        get("/kvatlas/keys", "sk-client")
             .await
             .starts_with("HTTP/1.1 403")
     );

@@ -130,7 +130,6 @@ fn config_with(settings: &[&str]) -> Config {
     });
     Sources::new(None, overrides.collect())
         .load(|_: &Config, _| {})
-        .map(|(config, _joined_entries)| config)
         .unwrap()
 }
 

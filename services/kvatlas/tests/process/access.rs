@@ -174,7 +174,7 @@ fn access_control_enforces_client_rights_and_reports_tls_and_file_errors() {
 
     let whole = fs::read(&key).expect("a key");
     fs::write(&key, "").expect("written");
-    fs::write(&clients, "ask token\n").expect("written");
+    fs::write(&clients, format!("ask token\n{CLIENTS}")).expect("written");
     let broken = [format!("{clients}, line 1"), format!("{key:?} holds no")];
     wait_for("both findings", || {
         let found = examine();

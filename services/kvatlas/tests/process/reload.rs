@@ -73,19 +73,19 @@ fn a_gateway_takes_endpoints_peers_limits_rewrites_and_models_on_sighup() {
 }
 
 #[test]
-fn entry_without_a_space_is_logged_and_is_a_finding_until_the_file_is_corrected() {
+fn configuration_warning_is_logged_and_is_a_finding_until_the_file_is_corrected() {
     let file = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(&file, "store: {peers: {1:a:7400}}\n").expect("written");
+    fs::write(&file, "store: {peers: {1: a:7400, 2: a:7400}}\n").expect("written");
     let config = file.path().to_str().expect("UTF-8");
     let standalone = start(Role::Standalone, &["--config", config]);
     let await_finding = |is_present: bool| {
         wait_for("the findings", || {
             let (_, findings) = standalone.get("/v1/findings");
-            (findings.contains("key_without_value") == is_present).then_some(())
+            (findings.contains("store_peers_share_address") == is_present).then_some(())
         });
     };
 
-    standalone.logged("store.peers.1:a:7400");
+    standalone.logged("store.peers.2");
     await_finding(true);
 
     fs::write(&file, "store: {peers: {1: a:7400}}\n").expect("written");

@@ -38,14 +38,14 @@ fn config_check_validates_the_files_that_the_role_reads() {
 fn config_check_notes_ignored_environment_variables() {
     let mut check = kvatlas(&["config", "check", "--json"]);
     check.env_clear().envs([
-        ("KVATLAS_GATEWAY__KEYS", "keys"),
+        ("KVATLAS_LOG_LEVEL", "debug"),
         ("KVATLAS_HTTP", "8090"),
         ("KVATLAS_EPP_SERVICE_HOST", "10.0.0.1"),
         ("KVATLAS_PORT", "tcp://10.0.0.1:80"),
     ]);
 
-    let note = "the variable KVATLAS_GATEWAY__KEYS is not read; a setting is written \
-                KVATLAS__GATEWAY__KEYS";
+    let note = "the variable KVATLAS_LOG_LEVEL is not read; a setting is written \
+                KVATLAS__TELEMETRY__LOG_LEVEL";
     assert_eq!(
         parsed(&check.output().unwrap())["notes"],
         serde_json::json!([note])
@@ -53,11 +53,23 @@ fn config_check_notes_ignored_environment_variables() {
 }
 
 #[test]
-fn config_check_notes_an_empty_environment_variable() {
-    let mut check = kvatlas(&["config", "check"]);
-    check.env_clear().env("KVATLAS__GATEWAY__KEYS", "");
-    let said = text(&check.output().unwrap().stdout);
-    assert!(said.contains("KVATLAS__GATEWAY__KEYS is empty"), "{said}");
+fn empty_or_misspelt_variable_fails_the_check_and_the_start() {
+    for (name, value) in [
+        ("KVATLAS__GATEWAY__KEYS", ""),
+        ("KVATLAS__ACCESS__CLIENTS", ""),
+        ("KVATLAS_GATEWAY_KEYS", "keys"),
+    ] {
+        // A gateway that got past its settings would end too, because its file of engines is missing.
+        for args in [
+            &["config", "check"][..],
+            &["gateway", "--manifests=/no/such/file"],
+        ] {
+            let output = kvatlas(args).env_clear().env(name, value).output().unwrap();
+
+            let said = text(&output.stderr);
+            assert!(!output.status.success() && said.contains(name), "{said}");
+        }
+    }
 }
 
 #[test]
@@ -148,7 +160,7 @@ fn shell_completion_omits_compatibility_flags() {
 }
 
 #[test]
-fn config_check_warns_of_joined_entries_in_files_lists_variables_and_flags() {
+fn config_check_refuses_joined_entries_in_files_lists_variables_and_flags() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("kvatlas.yaml");
     let models =
@@ -161,9 +173,8 @@ fn config_check_warns_of_joined_entries_in_files_lists_variables_and_flags() {
     check.arg("--set=store.peers={1: a:1, 2: b:1, 3:c:1}");
     let output = check.output().unwrap();
 
-    let said = text(&output.stdout);
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    assert_eq!(said.matches("warning: ").count(), 3, "{said}");
+    let said = text(&output.stderr);
+    assert!(said.contains("3 mistakes"), "{said}");
     for (entry, origin) in [
         ("models.0.chat_template_kwargs.thinking:false", "line 2"),
         ("selector.role=decode", "KVATLAS__EPP__POOL__SELECTOR"),
@@ -172,7 +183,24 @@ fn config_check_warns_of_joined_entries_in_files_lists_variables_and_flags() {
         let is_named = |line: &str| line.contains(entry) && line.contains(origin);
         assert!(said.lines().any(is_named), "{said}");
     }
+}
+
+#[test]
+fn config_check_notes_a_store_of_two_nodes() {
+    let output = run(&["config", "check", "--set=store.peers={1: a:1, 2: b:1}"]);
+
+    let said = text(&output.stdout);
     assert!(said.contains("store.peers has two nodes"), "{said}");
+}
+
+#[test]
+fn printed_configuration_with_its_unset_settings_is_valid() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, run(&["config", "print"]).stdout).unwrap();
+
+    let output = run(&["config", "check", "--config", file.path().to_str().unwrap()]);
+
+    assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
 #[test]

@@ -118,7 +118,7 @@ async fn find_prefixes(clusters: &Clusters, count: u64, report: &mut Report) -> 
     sleep(SAMPLE_DELAY).await;
     let (mut tally, mut found) = (RequestsByCluster::default(), 0);
     for seed in 0..count {
-        let asked = ask(clusters, "anywhere", PREFIX_TOKENS + 100, seed);
+        let asked = ask(clusters, "sk-anywhere", PREFIX_TOKENS + 100, seed);
         found += u64::from(tally.count(asked).await == Some(holder(seed)));
     }
     let step = format!("frankfurt or ohio holds 256 blocks: {found} of {count} are found");
@@ -131,7 +131,7 @@ async fn stay_near(clusters: &Clusters, count: u64, report: &mut Report) {
     let client = async |first: u64| {
         let mut tally = RequestsByCluster::default();
         for seed in first..first + count {
-            let question = Clusters::question("anywhere", NEW_TOKENS, seed, 1);
+            let question = Clusters::question("sk-anywhere", NEW_TOKENS, seed, 1);
             let asked = Clusters::served_by(clusters.each[0].address, question);
             tally.count(asked).await;
         }
@@ -189,7 +189,7 @@ async fn avoid_full_and_far(clusters: &Clusters, count: u64, report: &mut Report
         let question = |key| Clusters::question(key, PREFIX_TOKENS, seed, 1);
         let question = match seed % 2 {
             0 => question("in-eu"),
-            _ => with_header(question("anywhere"), "x-kvatlas-regions", "eu"),
+            _ => with_header(question("sk-anywhere"), "x-kvatlas-regions", "eu"),
         };
         let asked = Clusters::served_by(clusters.each[0].address, question);
         tally.count(asked).await;
@@ -200,7 +200,7 @@ async fn avoid_full_and_far(clusters: &Clusters, count: u64, report: &mut Report
     let mut tally = RequestsByCluster::default();
     for seed in seeds(5) {
         tally
-            .count(ask(clusters, "anywhere", PREFIX_TOKENS, seed))
+            .count(ask(clusters, "sk-anywhere", PREFIX_TOKENS, seed))
             .await;
     }
     let step = "paris and frankfurt are full, and frankfurt holds the prefix";
@@ -217,7 +217,7 @@ async fn cut_off(clusters: &Clusters, outage: LinkQuality) -> RequestsByCluster 
     let client = |_| async move {
         let mut tally = RequestsByCluster::default();
         while Instant::now() < end {
-            let question = Clusters::question("anywhere", NEW_TOKENS, rand::random(), 16);
+            let question = Clusters::question("sk-anywhere", NEW_TOKENS, rand::random(), 16);
             tally.count(Clusters::served_by(address, question)).await;
         }
         tally

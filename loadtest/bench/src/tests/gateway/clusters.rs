@@ -61,7 +61,7 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
 
     // A busy machine may make a reading late, and the request then stays.
     paris.reaches(2).await.unwrap();
-    assert_eq!(ask("anywhere", 1).await, 2);
+    assert_eq!(ask("sk-anywhere", 1).await, 2);
     assert_ne!(ask("in-eu", 2).await, 2);
 
     let decision = eventually("the decision", async || {
@@ -80,7 +80,7 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
     );
 
     clusters.set_links(2, LinkQuality::Held);
-    assert_ne!(ask("anywhere", 3).await, 2);
+    assert_ne!(ask("sk-anywhere", 3).await, 2);
 }
 
 /// Envoy and a picker in `eu` before a very busy engine, with a peer in `us` behind a link.
