@@ -1,4 +1,5 @@
-//! Authentication and authorization. A client is identified by a bearer token, a certificate or a
+//! Authentication and authorization. Without a list of clients, an [`Allowlist`] admits callers by
+//! their addresses. With one, a client is identified by a bearer token, a certificate or a
 //! Kubernetes service account. A file lists the clients and their rights:
 //!
 //! ```text
@@ -10,8 +11,10 @@
 //!
 //! The drop-in files `FILE.d/*.clients` add to that list.
 
+mod allowlist;
 mod caller;
 mod clients;
+mod hosts;
 mod jwt;
 mod layer;
 mod operators;
@@ -30,16 +33,20 @@ use axum::http::{Method, Request, StatusCode, Uri};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 
+pub use self::allowlist::{Allowlist, Scope, Stranger};
 pub use self::caller::Caller;
 pub(crate) use self::clients::Client;
 use self::clients::Clients;
 pub use self::clients::check_clients;
+pub use self::hosts::{HostEntry, HostEntryError, Hosts};
 use self::jwt::JwtClaims;
 pub use self::jwt::service_account_of;
 pub use self::layer::AccessControlService;
 pub use self::operators::{OperatorOnlyCalls, check_operator};
 pub(crate) use self::origin::is_local;
-pub use self::origin::{OriginCheck, is_from_other_site, is_loopback};
+pub use self::origin::{
+    ApiOrigins, OriginCheck, StoreMemberMarker, is_from_other_site, is_loopback,
+};
 use self::refusals::Refusal;
 pub use self::refusals::register;
 pub use self::reviews::{AccountOfToken, TokenReviewCache};
@@ -48,7 +55,7 @@ pub use self::token::{TokenFile, bearer_header, bearer_token, digest, read_keys}
 use crate::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use crate::http::FailureReason;
 use crate::listener::ConnectionPeerIdentity;
-use crate::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
+use crate::reload::{RELOAD_INTERVAL, ReloadTimer};
 
 /// What a client may do. A greater right includes the smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,9 +134,15 @@ pub enum Denied {
         needed: Right,
     },
     #[error(
-        "this process is private (--private): ask from its own machine, at localhost or 127.0.0.1"
+        "this process is private (--private): ask from its own machine, at localhost or \
+         127.0.0.1, or start it with `--allow api=ADDRESS` in the place of --private"
     )]
     NotLocal,
+    #[error(transparent)]
+    Stranger(Stranger),
+    /// sgl-router routes by load while its indexer is unavailable. Any other status fails its request.
+    #[error(transparent)]
+    StrangerSglRouter(Stranger),
     #[error("a web page of another site may change nothing here: the request has its `Origin`")]
     OtherSite,
     #[error(
@@ -144,7 +157,7 @@ impl Denied {
     fn status(&self) -> StatusCode {
         match self {
             Self::Unknown | Self::Expired => StatusCode::UNAUTHORIZED,
-            Self::Unreviewed => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Unreviewed | Self::StrangerSglRouter(_) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::FORBIDDEN,
         }
     }
@@ -155,7 +168,7 @@ impl Denied {
 #[derive(Clone, Default)]
 pub struct AllowedClients {
     list: Option<Arc<ClientAuthenticator>>,
-    origin_check: Option<OriginCheck>,
+    origin_check: Option<Arc<OriginCheck>>,
     operator_calls: Option<OperatorOnlyCalls>,
 }
 
@@ -193,8 +206,17 @@ impl AllowedClients {
     /// The same clients, with a check of a request's origin before that of their rights.
     #[must_use]
     pub fn within(mut self, origin_check: OriginCheck) -> Self {
-        self.origin_check = Some(origin_check);
+        self.origin_check = Some(Arc::new(origin_check));
         self
+    }
+
+    /// The addresses from which more than probes and metrics can be used.
+    pub(crate) fn allowlist(&self) -> Allowlist {
+        match self.origin_check.as_deref() {
+            Some(OriginCheck::Address(allowlist)) => allowlist.clone(),
+            Some(OriginCheck::Api(origins)) => origins.callers.clone(),
+            None => Allowlist::EVERYBODY,
+        }
     }
 
     /// The same clients. Without a list of clients, only operators may make `calls`.
@@ -336,48 +358,46 @@ impl ClientAuthenticator {
     }
 }
 
-/// Reloads the file until the list is dropped. The last valid list stays in use while the file is
-/// unreadable.
+/// Reloads the file until the list is dropped.
 async fn reload_clients(state: Weak<ClientAuthenticator>) {
     let broken = FindingReporter::default();
-    let mut was_blank = false;
     let mut timer = ReloadTimer::new(RELOAD_INTERVAL);
     loop {
-        let is_early = timer.due().await == ReloadTrigger::Hangup;
+        timer.due().await;
         let Some(state) = state.upgrade() else {
             return;
         };
 
-        match Clients::read(&state.file).await {
-            // A file is blank for a moment while it is overwritten, which must not end all streams.
-            Ok(clients) if clients.is_blank && (is_early || !was_blank) => was_blank = true,
-            Ok(mut clients) => {
-                was_blank = clients.is_blank;
-                clients.remember_tokens_of(&state.clients());
+        match state.clients().read_again(&state.file).await {
+            Ok(clients) => {
+                let errors = clients.errors.iter();
+                let findings = errors.map(|error| unreadable(error, "it admits nobody"));
+                let findings = findings.collect();
                 *state.clients.write() = Arc::new(clients);
-                broken.clear();
+                broken.set(findings);
             }
-            Err(error) => broken.set(vec![unreadable(&state.file, &error)]),
+            Err(error) => broken.set(vec![unreadable(&error, "the previous clients stay valid")]),
         }
     }
 }
 
-fn unreadable(file: &Path, error: &ClientFileError) -> Finding {
+/// `meanwhile` says what holds until the file or the line is repaired.
+fn unreadable(error: &ClientFileError, meanwhile: &str) -> Finding {
     // The line number is part of the subject, so the next wrong line is logged as a new finding.
-    let line = match error {
-        ClientFileError::Line { line, .. } => format!(", line {line}"),
-        ClientFileError::Read { .. } => String::new(),
+    let (place, what) = match error {
+        ClientFileError::Line { path, line } => {
+            (format!("{}, line {line}", path.display()), "line")
+        }
+        ClientFileError::Read { path, .. } => (path.display().to_string(), "file"),
     };
 
     Finding {
         level: Level::Error,
         kind: FindingKind::InvalidAccessFile,
-        subject: format!("access.clients {}{line}", file.display()),
+        subject: format!("access.clients {place}"),
         seen: with_causes(error),
         expected: "a list of clients that can be read".to_owned(),
-        fix: "fix the file; it is reloaded automatically. Until then the previous clients keep \
-                 their permissions"
-            .to_owned(),
+        fix: format!("fix the {what}; it is reloaded automatically. Until then {meanwhile}"),
     }
 }
 
@@ -389,7 +409,7 @@ mod tests {
     use crate::finding;
 
     #[tokio::test(start_paused = true)]
-    async fn broken_clients_file_is_reported_and_previous_clients_stay_valid() {
+    async fn wrong_line_of_clients_is_reported_and_keeps_no_revoked_token_valid() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("clients");
         std::fs::write(&file, "ask token reader r3ader\n").unwrap();
@@ -412,17 +432,20 @@ mod tests {
             claim.check().now_or_never().unwrap().is_ok()
         };
 
-        for (text, line) in [("ask token\n", 1), ("\nask token\n", 2)] {
+        for (text, line) in [
+            ("ask token\nask token kept k3pt\n", 1),
+            ("ask token kept k3pt\nask token\n", 2),
+        ] {
             std::fs::write(&file, text).unwrap();
             tokio::time::sleep(RELOAD_INTERVAL * 2).await;
             let subject = found().unwrap();
             assert!(subject.ends_with(&format!("line {line}")), "{subject}");
-            assert!(knows("r3ader"));
+            assert!(knows("k3pt") && !knows("r3ader"));
         }
 
         std::fs::write(&file, "ask token other 0ther\n").unwrap();
         tokio::time::sleep(RELOAD_INTERVAL * 2).await;
         assert_eq!(found(), None);
-        assert!(knows("0ther") && !knows("r3ader"));
+        assert!(knows("0ther") && !knows("k3pt"));
     }
 }

@@ -20,6 +20,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+use crate::access::Allowlist;
 use crate::tls::{Acceptor, ReloadingServerCertificate};
 use backlog::AcceptBacklog;
 use connection::ConnectionDeadlines;
@@ -35,6 +36,9 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// The length of the connection preface that every HTTP/2 client sends first.
 const HTTP2_PREFACE_BYTES: usize = 24;
+
+/// Concurrent connections of the hosts that a port does not admit. They are for probes and refusals.
+const STRANGERS_CONNECTIONS_MAX: usize = 128;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerSettings {
@@ -62,6 +66,8 @@ pub struct Listener {
     /// The acceptor after each reload of the certificate. Connections do not wait for a reload.
     reloads: BoxStream<'static, Acceptor>,
     permits: Arc<ConnectionPermits>,
+    allowlist: Allowlist,
+    strangers_permits: Arc<ConnectionPermits>,
     settings: ListenerSettings,
     stop: CancellationToken,
 }
@@ -76,6 +82,8 @@ impl Listener {
             acceptor: None,
             reloads: stream::pending().boxed(),
             permits: ConnectionPermits::new(settings.connections_max),
+            allowlist: Allowlist::EVERYBODY,
+            strangers_permits: ConnectionPermits::new(STRANGERS_CONNECTIONS_MAX),
             settings,
             stop,
         }
@@ -98,6 +106,13 @@ impl Listener {
             reloads: stream::unfold(certificates, reload).fuse().boxed(),
             ..self
         }
+    }
+
+    /// In [`Self::grpc`], other hosts share a small limit of their own, so that they cannot take the
+    /// connections of those on the list. Their calls are for the server to refuse.
+    #[must_use]
+    pub fn with_allowlist(self, allowlist: Allowlist) -> Self {
+        Self { allowlist, ..self }
     }
 
     /// Connections for tonic's `serve_with_incoming`. When all permits are taken and no connection
@@ -123,7 +138,8 @@ impl Listener {
         stream::unfold((self, rules), |(mut listener, rules)| async move {
             loop {
                 let tcp = listener.accept().await?;
-                if let Some(permit) = listener.permits.take_free_or_idle().await {
+                let permits = Arc::clone(listener.permits_for(&tcp));
+                if let Some(permit) = permits.take_free_or_idle().await {
                     let connection = listener.open(tcp, permit, rules.clone());
                     return Some((Ok(connection), (listener, rules)));
                 }
@@ -161,6 +177,13 @@ impl Listener {
 
     pub(crate) fn stop(&self) -> &CancellationToken {
         &self.stop
+    }
+
+    fn permits_for(&self, tcp: &TcpStream) -> &Arc<ConnectionPermits> {
+        match tcp.peer_addr() {
+            Ok(caller) if !self.allowlist.admits(caller.ip()) => &self.strangers_permits,
+            _ => &self.permits,
+        }
     }
 
     fn open(

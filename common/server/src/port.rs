@@ -82,7 +82,9 @@ impl BoundPort {
     /// Accepts connections until `stop`.
     #[must_use]
     pub fn listen(self, settings: ListenerSettings, stop: CancellationToken) -> Listener {
-        Listener::new(self.tcp, settings, stop).with_certificates(self.certificates)
+        Listener::new(self.tcp, settings, stop)
+            .with_certificates(self.certificates)
+            .with_allowlist(self.access.allowlist())
     }
 }
 

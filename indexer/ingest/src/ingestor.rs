@@ -29,6 +29,7 @@ use crate::random;
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
+use crate::receive::senders::Senders;
 use crate::receive::{ReceiveContext, accept_engines};
 use crate::replay::Replayer;
 use crate::settings::IngestSettings;
@@ -95,8 +96,10 @@ impl Ingestor {
             let (queue, inbound) = QueueSender::new(&config, &metrics);
             let payloads = payload_settings(&config);
             let keep_originals = Arc::clone(&payloads.keep_originals);
+            let (following, followed) = watch::channel(Arc::default());
             let receive = Arc::new(ReceiveContext {
                 queue,
+                senders: Senders::new(&config, followed.clone()),
                 metrics: metrics.clone(),
                 findings: findings.clone(),
                 payloads: payloads.clone(),
@@ -134,7 +137,6 @@ impl Ingestor {
             }));
 
             // The pool's follower connects to the engines that `IngestorMonitor::follow` names.
-            let (following, followed) = watch::channel(Arc::default());
             let (listed, pool) = watch::channel(None);
             let monitor = IngestorMonitor {
                 findings,

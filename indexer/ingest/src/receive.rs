@@ -4,10 +4,11 @@
 pub(crate) mod dial;
 pub(crate) mod queue;
 pub(crate) mod resolver;
+pub(crate) mod senders;
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_server::finding::FindingKind;
+use proto_model::Endpoint;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +32,8 @@ use crate::zmtp::{
     SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
 use queue::{ConnectionEvent, ConnectionId, MessageBurst, PublisherMessages, QueueSender};
-use resolver::{LastStreamCache, PublisherResolver, PublisherStreamDescriptor};
+use resolver::{LastStreamCache, PublisherResolver, PublisherStreamDescriptor, ip_of};
+use senders::{CountedConnection, SenderCheck, Senders};
 
 /// Time allowed for the TCP connection, and again for the ZMTP handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,10 +44,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a stopping ingestor reads on, until an engine closes its connection.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 
+/// How long a sender may wait for the pool on one connection. One without heartbeats may be gone.
+const WAITING_TIME: Duration = Duration::from_secs(3600);
+
 /// What all connections share.
 #[derive(Debug)]
 pub(crate) struct ReceiveContext {
     pub(crate) queue: QueueSender,
+    pub(crate) senders: Senders,
     pub(crate) metrics: IngestMetrics,
     pub(crate) findings: Findings,
     pub(crate) payloads: PayloadDecodeSettings,
@@ -81,6 +88,18 @@ pub(crate) async fn accept_engines(
                 continue;
             }
         };
+        // An IPv6 socket reports IPv4 senders as mapped addresses.
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+
+        let mut waiting = None;
+        if !context.senders.admits(remote.ip()) {
+            waiting = context.senders.waiting_permit(remote.ip());
+            if waiting.is_none() {
+                context.senders.report_refusal(remote);
+                continue;
+            }
+        }
+
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
             context.metrics.connection_errors.add("too_many", 1);
             let describe = || describe_full_socket(limit);
@@ -91,13 +110,13 @@ pub(crate) async fn accept_engines(
         };
         context.findings.clear(FindingKind::Refused, &subject);
 
-        // An IPv6 socket reports IPv4 senders as mapped addresses.
-        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         let context = Arc::clone(&context);
         let resolver = Arc::clone(&resolver);
         tasks.spawn(async move {
             let _permit = permit;
-            context.serve_accepted(stream, &resolver, remote).await;
+            context
+                .serve_accepted(stream, &resolver, remote, waiting)
+                .await;
         });
     }
 }
@@ -112,16 +131,27 @@ fn describe_full_socket(limit: usize) -> FindingText {
 }
 
 impl ReceiveContext {
-    /// Performs the handshake with an engine that has connected, and receives from the engine.
+    /// Performs the handshake with an engine that has connected, and receives from the engine. A
+    /// sender that is not admitted yet has a `waiting` permit.
     async fn serve_accepted(
         &self,
         stream: TcpStream,
         resolver: &PublisherResolver,
         remote: SocketAddr,
+        waiting: Option<CountedConnection<IpAddr>>,
     ) {
-        let opening = async { self.open(network::prepared(stream)?, resolver).await };
+        let is_stranger = waiting.is_some();
+        let opening = async {
+            let mut connection = self.open(network::prepared(stream)?, resolver).await?;
+            if let Some(_permit) = waiting {
+                self.await_admission(&mut connection, remote).await?;
+            }
+            Ok::<_, ZmtpError>(connection)
+        };
+
         match self.stop.run_until_cancelled(opening).await {
             None => {}
+            Some(Err(_)) if is_stranger => self.senders.report_refusal(remote),
             Some(Ok(connection)) => {
                 // Each message polls the token, so connections do not share one.
                 let stop = self.stop.child_token();
@@ -134,6 +164,16 @@ impl ReceiveContext {
                 tracing::info!(peer = %remote, error, "connection refused");
             }
         }
+    }
+
+    async fn await_admission(
+        &self,
+        connection: &mut ZmtpConnection,
+        remote: SocketAddr,
+    ) -> Result<(), ZmtpError> {
+        let admitted = tokio::time::timeout(WAITING_TIME, self.senders.admitted(remote));
+        let admitted = connection.hold_until(admitted).await?;
+        admitted.map_err(|_| ZmtpError::Closed)
     }
 
     /// Performs the ZMTP handshake and subscribes.
@@ -170,9 +210,17 @@ impl ReceiveContext {
             dialler,
         };
         self.metrics.connections.inc();
+        let configured = resolver.configured(remote.ip());
+        let speaker = match dialler {
+            ConnectingSide::Engine => Speaker::Accepted(self.senders.check_for(remote.ip())),
+            ConnectingSide::Ingestor => {
+                let endpoint = configured.as_ref().map(|stream| &stream.publisher.endpoint);
+                Speaker::Dialled(endpoint.map(|endpoint| self.senders.claim(endpoint)))
+            }
+        };
         let opened = ConnectionEvent::Opened {
             connection: id,
-            stream: resolver.configured(remote.ip()).map(Arc::new),
+            stream: configured.map(Arc::new),
             time: tokio::time::Instant::now(),
         };
         self.queue.send(opened).await;
@@ -181,6 +229,8 @@ impl ReceiveContext {
             context: self,
             resolver,
             id,
+            speaker,
+            has_dropped_events: false,
             share: self.queue.share(),
             cache: LastStreamCache::default(),
             payloads: PayloadReader::new(self.payloads.clone()),
@@ -233,10 +283,21 @@ impl ReceiveContext {
     }
 }
 
+/// The other side of a connection.
+enum Speaker {
+    Accepted(SenderCheck),
+    /// With the engine whose own socket this is, once that is known.
+    Dialled(Option<CountedConnection<Endpoint>>),
+}
+
 struct Receiver<'a> {
     context: &'a ReceiveContext,
     resolver: &'a PublisherResolver,
     id: ConnectionId,
+    speaker: Speaker,
+    /// A message was refused for an endpoint that this connection has delivered before. The connection
+    /// must end, or its heartbeats would go on confirming that endpoint.
+    has_dropped_events: bool,
     share: SharedMemoryBudget,
     cache: LastStreamCache,
     payloads: PayloadReader,
@@ -305,7 +366,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// Decodes and queues messages. False if the driver has ended.
+    /// Decodes and queues messages. False if the connection must end, as when the driver has.
     async fn forward(
         &mut self,
         messages: Vec<Frames>,
@@ -328,7 +389,7 @@ impl Receiver<'_> {
             permit,
             share,
         };
-        queue.send(ConnectionEvent::Live(burst)).await
+        queue.send(ConnectionEvent::Live(burst)).await && !self.has_dropped_events
     }
 
     fn decode_all(&mut self, messages: &[Frames]) -> Vec<PublisherMessages> {
@@ -372,7 +433,7 @@ impl Receiver<'_> {
             .cache
             .resolve(self.resolver, topic, received.rank(), self.id.remote);
         match resolved {
-            Ok(stream) => Some((stream, received)),
+            Ok(stream) => self.may_speak_for(&stream).then_some((stream, received)),
             Err(error) => {
                 self.reject(error.label(), || FindingText {
                     seen: format!(
@@ -388,6 +449,32 @@ impl Receiver<'_> {
                 None
             }
         }
+    }
+
+    /// A refusal is reported.
+    fn may_speak_for(&mut self, stream: &Arc<PublisherStreamDescriptor>) -> bool {
+        let endpoint = &stream.publisher.endpoint;
+        let remote = self.id.remote;
+
+        let checked = match &mut self.speaker {
+            Speaker::Accepted(sender) => {
+                let checked = sender.check(stream);
+                self.has_dropped_events |= checked.is_err() && sender.may_have_passed(endpoint);
+                checked
+            }
+            Speaker::Dialled(claim) => {
+                // A socket on another host is a relay's.
+                if claim.is_none() && ip_of(endpoint) == Some(remote) {
+                    *claim = Some(self.context.senders.claim(endpoint));
+                }
+                Ok(())
+            }
+        };
+
+        if let Err(refusal) = checked {
+            self.reject(refusal.label(), || refusal.describe(endpoint, remote));
+        }
+        checked.is_ok()
     }
 
     fn reject(&self, cause: &'static str, describe: impl FnOnce() -> FindingText) {

@@ -5,6 +5,7 @@ mod sockets;
 
 use std::time::Duration;
 
+use common_server::access::Allowlist;
 use common_server::config::{ByteSize, ListenAddress, ValidationErrors, byte_size, human_duration};
 use common_server::memory;
 use indexer_store::Backoff;
@@ -22,8 +23,8 @@ pub struct IngestSettings {
     /// The replay port of engines that connect to KVAtlas. Rank N uses this port plus N. If unset,
     /// lost messages cannot be recovered, and a loss makes the engine's trust `suspect`.
     pub replay_port: Option<u16>,
-    /// Reject a message if the IP address in its topic differs from its source address. This limits
-    /// spoofing, because senders of events are not authenticated. Leave it off behind NAT.
+    /// Reject a message if the IP address in its topic differs from its source address, also from
+    /// this machine and the hosts of `access.networks.events`. Leave it off behind NAT.
     pub require_source_address: bool,
     /// Omit the events that the first release of KVAtlas cannot read. Needed only while
     /// [upgrading](../guides/operate/upgrading.md) from that release on Redis.
@@ -72,6 +73,12 @@ pub struct IngestSettings {
     pub peers: Vec<String>,
     /// Has no effect.
     pub peer_name: Option<String>,
+    /// The hosts that may send events for any engine.
+    #[serde(skip)]
+    pub senders: Allowlist,
+    /// How long a sender may wait for the pool to list it, before it is reported as refused.
+    #[serde(skip)]
+    pub joining_time: Duration,
     /// The cluster of all endpoints.
     #[serde(skip)]
     pub cluster: String,
@@ -130,6 +137,8 @@ impl Default for IngestSettings {
             http: ListenAddress::any(7501),
             peers: Vec::new(),
             peer_name: None,
+            senders: Allowlist::EVERYBODY,
+            joining_time: Duration::from_secs(3),
             cluster: "default".to_owned(),
             models: Vec::new(),
             is_alone: false,

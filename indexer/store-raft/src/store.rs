@@ -21,6 +21,8 @@ use proto_api::v1::store_admin_server::StoreAdminServer;
 use proto_model::{Batch, Cursor, Publisher, Revision};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::service::Routes;
 
 use crate::admin::ClusterStatus;
@@ -41,7 +43,7 @@ use crate::replay::replay;
 use crate::rpc::client::MemberClient;
 use crate::rpc::network::RaftLinkFactory;
 use crate::service::admin::AdminService;
-use crate::service::admission::AdmissionControlledRaftService;
+use crate::service::admission::{AdmissionControlledRaftService, is_from_member};
 use crate::service::store_guard::StoreIdCheckMiddleware;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
@@ -74,6 +76,21 @@ impl RaftStore {
             node: Arc::clone(&self.node),
         });
         Routes::new(raft).add_service(self.guarded(admin))
+    }
+
+    /// Whether this is one of Raft's own calls, from a member. The member may be at an address that
+    /// this node does not know yet, because it has moved, or has joined while this node was down.
+    #[must_use]
+    pub fn is_from_member(&self, request: &Request<Body>) -> bool {
+        is_from_member(&self.node, request)
+    }
+
+    /// Where the members are reached now.
+    #[must_use]
+    pub fn member_addresses(&self) -> Vec<String> {
+        let cluster = &self.node.cluster;
+        let current = |member| cluster.client.addresses.current(member);
+        cluster.members().iter().map(current).collect()
     }
 
     /// Makes `service` refuse the calls that are meant for another store.

@@ -18,6 +18,7 @@ mod stats;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::access::{AllowedClients, Allowlist, OriginCheck};
 use common_server::http2::Http2Settings;
 use common_server::listener::{Listener, ListenerSettings};
 use common_server::tls::{ReloadingServerCertificate, TlsError};
@@ -27,6 +28,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tonic::service::LayerExt;
 use tonic::transport::server::Router;
 
 use health::Health;
@@ -56,6 +58,8 @@ pub struct Listeners {
     pub pools: Vec<(TcpListener, Arc<dyn Decide>)>,
     /// For gRPC health checks, always plaintext.
     pub health: Option<TcpListener>,
+    /// Who may call ext_proc.
+    pub callers: Allowlist,
 }
 
 #[derive(Debug, Clone)]
@@ -108,6 +112,7 @@ pub fn serve(
                     .await?;
             let incoming = Listener::new(listener, connections, closing.clone())
                 .with_certificates(certificates)
+                .with_allowlist(listeners.callers.clone())
                 .grpc(settings.drain_timeout + CLOSE_GRACE);
 
             let context = SharedStreamResources::new(
@@ -116,7 +121,7 @@ pub fn serve(
                 Arc::clone(&stats),
                 stop.clone(),
             );
-            let router = ext_proc_router(Arc::new(context), &settings, &health);
+            let router = ext_proc_router(Arc::new(context), &settings, &health, &listeners.callers);
             let closed = closing.clone().cancelled_owned();
             ports.push(router.serve_with_incoming_shutdown(incoming, closed));
         }
@@ -172,6 +177,7 @@ fn ext_proc_router(
     context: Arc<SharedStreamResources>,
     settings: &Settings,
     health: &Health,
+    callers: &Allowlist,
 ) -> Router {
     // Many streams may wait unread. Each fills only its own small window, so the others continue.
     let http2 = Http2Settings {
@@ -180,9 +186,10 @@ fn ext_proc_router(
         ..Http2Settings::default()
     };
 
+    let access = AllowedClients::default().within(OriginCheck::Address(callers.clone()));
     let health = settings.health_on_ext_proc.then(|| health.service());
     http2
         .grpc_server()
-        .add_service(ExtProcService::new(context))
+        .add_service(access.named_layer(ExtProcService::new(context)))
         .add_optional_service(health)
 }

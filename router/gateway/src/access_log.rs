@@ -85,6 +85,8 @@ pub(crate) struct AccessLine {
     pub(crate) end: End,
     /// Another router's query about this cluster. It is logged and counted only if it fails.
     pub(crate) is_poll: bool,
+    /// The client's host was refused. Access control logs that, once a minute.
+    pub(crate) is_of_stranger: bool,
     /// Lasts until the end of the response.
     pub(crate) span: Span,
     stats: Arc<GatewayStats>,
@@ -118,6 +120,7 @@ impl AccessLine {
             bytes: 0,
             end: End::Cancelled,
             is_poll: false,
+            is_of_stranger: false,
             span: Span::none(),
             stats: Arc::clone(stats),
         }
@@ -210,6 +213,9 @@ impl Drop for AccessLine {
         }
         self.note_early_head();
         self.count();
+        if self.is_of_stranger {
+            return;
+        }
 
         let status = self.status.map(|status| status.as_u16());
         let counted_status = status.map(|status| self.end.counted_status(status));

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common_server::access::is_from_other_site;
+use common_server::access::{Allowlist, is_from_other_site};
 use common_server::telemetry::{inject_current, request_span};
 use http::header::{AUTHORIZATION, EXPECT};
 use http::request::Parts;
@@ -15,7 +15,7 @@ use hyper::body::{Body, Incoming};
 use router_decision::{BodyHash, Decide, Routed};
 use router_discovery::HOP_HEADER;
 use router_monitor::Engines;
-use router_openai::{BodyDecoder, End, Refused, RefusedKind};
+use router_openai::{BodyDecoder, End, ObjectIdSuffixer, Refused, RefusedKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -43,6 +43,7 @@ use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
 use crate::subset::search::{ObjectLocation, ObjectSearchQueue};
 use crate::subset::stored::StoredObjectLocations;
+use crate::tenants::Isolated;
 
 /// Answers clients of the engines of one pool.
 pub struct Gateway {
@@ -50,8 +51,10 @@ pub struct Gateway {
     pub(crate) engines: Arc<Engines>,
     pub(crate) upstreams: Upstreams,
     pub(crate) keys: Arc<Keys>,
+    clients: Allowlist,
+    sample_readers: Allowlist,
     pub(crate) bodies: BodyMemoryBudget,
-    /// For the requests of keys that may use only some models.
+    /// For the bodies that are checked or changed before their decision.
     pub(crate) decoder: BodyDecoder,
     pub(crate) origins: CorsPolicyCache,
     loop_guard: LoopGuard,
@@ -73,7 +76,12 @@ pub struct Gateway {
 
 enum OwnOrEngineResponse {
     Own(Response<Bytes>),
-    Engine(EngineAnswer, Box<Routed>, OwnedSemaphorePermit),
+    Engine(
+        EngineAnswer,
+        Box<Routed>,
+        OwnedSemaphorePermit,
+        Option<Box<ObjectIdSuffixer>>,
+    ),
 }
 
 /// A client's request whose path has been checked.
@@ -104,6 +112,8 @@ impl Gateway {
             engines,
             upstreams: Upstreams::default(),
             keys,
+            clients: Allowlist::EVERYBODY,
+            sample_readers: Allowlist::EVERYBODY,
             bodies: BodyMemoryBudget::new(settings.body_bytes_max, settings.buffered_bytes_max),
             requests: ResizableSemaphore::new(settings.requests_max),
             loop_guard: LoopGuard::default(),
@@ -117,6 +127,16 @@ impl Gateway {
             upgraded: TaskTracker::new(),
             leaving: CancellationToken::new(),
             settings,
+        }
+    }
+
+    /// Restricts the hosts that may send requests, and those that may read the sample of block keys.
+    #[must_use]
+    pub fn with_allowlists(self, clients: Allowlist, sample_readers: Allowlist) -> Self {
+        Self {
+            clients,
+            sample_readers,
+            ..self
         }
     }
 
@@ -214,7 +234,10 @@ impl Gateway {
         let origin = CorsPolicyCache::of(&head.headers);
         let id_tap = self.stored.tap(&head.method, path.path(), &head.headers);
 
-        let responder = match route {
+        let admitted = self.check_host(client, path.path(), route.as_ref().ok());
+        line.is_of_stranger = admitted.is_err();
+
+        let responder = match admitted.and(route) {
             Ok(route) => {
                 let request = ClientRequest {
                     key_hash: hash_of_sent_keys(&head.headers),
@@ -234,7 +257,7 @@ impl Gateway {
         };
 
         let (mut response, ending) = match responder {
-            Ok(OwnOrEngineResponse::Engine(mut answer, routed, permit)) => {
+            Ok(OwnOrEngineResponse::Engine(mut answer, routed, permit, suffixer)) => {
                 if let Some(upgrade) = upgrade
                     && answer.response.status() == StatusCode::SWITCHING_PROTOCOLS
                 {
@@ -249,7 +272,9 @@ impl Gateway {
                 }
 
                 let settings = &self.settings;
-                return ProxiedBody::response(answer, *routed, id_tap, line, permit, settings);
+                return ProxiedBody::response(
+                    answer, *routed, id_tap, suffixer, line, permit, settings,
+                );
             }
             Ok(OwnOrEngineResponse::Own(response)) => (response, End::Complete),
             Err(refused) => {
@@ -272,6 +297,23 @@ impl Gateway {
 
         line.end = ending;
         own_answers::finish(response, line)
+    }
+
+    /// Probes and metrics are open to all hosts.
+    fn check_host(
+        &self,
+        client: SocketAddr,
+        path: &str,
+        route: Option<&Route>,
+    ) -> Result<(), Refused> {
+        let allowlist = match route {
+            Some(Route::Health | Route::Metrics) => return Ok(()),
+            Some(Route::Keys) => &self.sample_readers,
+            _ => &self.clients,
+        };
+
+        let checked = allowlist.check(client, path);
+        checked.map_err(|stranger| Refused::new(RefusedKind::Forbidden, stranger.to_string()))
     }
 
     /// Begins the request's log line and its span, and adds its id and trace context to its headers.
@@ -319,14 +361,16 @@ impl Gateway {
 
         let attributes = line.owner.as_ref().map(|owner| &owner.attributes);
         self.check_open(&request, client, attributes)?;
+        self.remove_claims(&mut request.head.headers, attributes);
 
-        let serving = pin!(self.serve_admitted(request, attributes, reach));
+        let serving = pin!(self.serve_admitted(request, line.key.as_ref(), attributes, reach));
         AdmittedKeyHandle::while_valid(line.key.as_ref(), serving).await?
     }
 
     async fn serve_admitted(
         &self,
         request: ClientRequest<'_>,
+        admitted_key: Option<&AdmittedKeyHandle>,
         key: Option<&KeyAttributes>,
         reach: &mut Reach,
     ) -> Result<OwnOrEngineResponse, Refused> {
@@ -377,10 +421,15 @@ impl Gateway {
         let has_listed = self.list_models_with_clients_key(&head.headers).await;
         let body = self.bodies.read(body).await?;
 
-        let mut request = EngineRequest::new(head, path, body.bytes.clone(), early_head);
+        let mut request = EngineRequest::new(head, path, body.bytes, early_head);
         if !self.may_administer(key) {
             self.refuse_unloading(&request).await?;
         }
+        let isolated = match admitted_key.filter(|_| self.checks_salts()) {
+            Some(admitted) => Box::pin(self.isolate(&mut request, route, admitted, key)).await?,
+            None => Isolated::default(),
+        };
+
         via.write(&mut request.headers);
         request.apply_key(key, clusters);
         request.body_hash =
@@ -418,6 +467,7 @@ impl Gateway {
             answer,
             Box::new(routed),
             permit,
+            isolated.suffixer,
         ))
     }
 

@@ -144,7 +144,7 @@ pub enum Command {
     Standalone(ConfigArgs),
     /// Run an OpenAI-compatible gateway that routes requests by KV cache and load.
     #[command(after_help = "Example:\n  \
-        kvatlas gateway --private --endpoint 127.0.0.1:8000 --endpoint 127.0.0.1:8001\n\n\
+        kvatlas gateway --endpoint 127.0.0.1:8000 --endpoint 127.0.0.1:8001\n\n\
         Clients use http://localhost:8080/v1, and the dashboard is at http://localhost:8090. \
         If an engine publishes KV events, KVAtlas knows exactly what it has cached. Otherwise \
         KVAtlas estimates the cache from the prompts that it has sent to the engine.")]
@@ -254,7 +254,8 @@ pub struct DemoArgs {
     #[arg(long, conflicts_with_all = ["recordings", "only", "profile", "all_rows", "json"])]
     pub replicated: bool,
     /// Route simulated chats to simulated engines, beside round robin, and serve the dashboard at this
-    /// address. The default is 127.0.0.1:8090, and a bare port is on loopback.
+    /// address. The default is 127.0.0.1:8090, and a bare port is on loopback. Any other host opens the
+    /// demo to everybody.
     #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:8090", conflicts_with_all = ["all_rows", "json"])]
     pub serve: Option<String>,
     /// Where the gateway of --serve takes your own requests. The default is port 8080 of the dashboard's

@@ -186,7 +186,7 @@ async fn ask<T>(
     }
 
     match last_error {
-        Some(error) => Err(error).context("no node answers; is --at right?"),
+        Some(error) => Err(error).context("no node of --at answers, or admits this caller"),
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
 }

@@ -26,6 +26,8 @@ use crate::role::Role;
 use crate::store::StoreSection;
 use crate::warnings;
 
+const NETWORKS: &str = "access.networks.";
+
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConfigArgs {
@@ -40,7 +42,9 @@ pub struct ConfigArgs {
 /// Loads the configuration and checks it for `role`. Without a role, only the checks common to all
 /// roles run. A failure lists all validation errors.
 pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>) -> Result<Config> {
-    let mut overrides = flags;
+    let (allowed, mut overrides): (Vec<_>, Vec<_>) = flags
+        .into_iter()
+        .partition(|(key, _)| key.starts_with(NETWORKS));
     for pair in &args.overrides {
         let (key, value) = pair
             .split_once('=')
@@ -51,13 +55,17 @@ pub fn load(args: &ConfigArgs, flags: Vec<(String, String)>, role: Option<Role>)
     let sources = Sources::new(args.config.as_deref(), overrides)
         .with_path_settings(PATH_SETTINGS)
         .with_process_environment();
-    let (mut config, joined_entries) =
-        sources.load(|config: &Config, errors| config.check(role, errors))?;
-    config.warnings = warnings::find(&config, role, &joined_entries);
+    let mut config = sources.load(|config: &Config, errors| config.check(role, errors))?;
+    config.warnings = warnings::find(&config, role);
 
-    // A private process takes events from other machines only at sockets that are named.
+    for (key, hosts) in allowed {
+        config.access.networks.add(&key[NETWORKS.len()..], &hosts)?;
+    }
+
+    // A private process takes events from other machines only if a setting asks for that.
+    let names_no_sender = config.access.networks.events.is_none();
     for bind in &mut config.ingest.bind {
-        if bind.is_default && config.access.is_private() {
+        if bind.is_default && config.access.is_private() && names_no_sender {
             bind.address = bind.address.replace('*', "127.0.0.1");
         }
     }

@@ -26,6 +26,9 @@ use crate::models::{EngineSection, ModelSection, is_directory};
 /// The longest pause before a replay when other ingestors may subscribe to the same engine.
 const SHARED_REPLAY_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long an engine's pod may take from its first connection until it is ready.
+const POD_JOINING_TIME: Duration = Duration::from_secs(300);
+
 /// The largest chat template file that is read, in bytes.
 const TEMPLATE_LIMIT: u64 = 1 << 20;
 
@@ -60,6 +63,9 @@ pub fn ingest_settings(config: &Config) -> Result<IngestSettings> {
 
     if !ingest.is_alone {
         ingest.replay_pause = SHARED_REPLAY_PAUSE;
+    }
+    if config.epp.is_in_kubernetes() {
+        ingest.joining_time = POD_JOINING_TIME;
     }
     Ok(ingest)
 }

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use common_server::access::{HostEntry, is_loopback};
 use common_server::config::ListenAddress;
 use common_server::drain::ServeError;
 use services_commands::{DemoArgs, ProgressLine};
@@ -65,7 +66,7 @@ pub(crate) async fn run(args: &DemoArgs) -> Result<()> {
 #[expect(clippy::print_stdout, reason = "the table is this command's output")]
 async fn compare(args: &DemoArgs, scenarios: &[Scenario], folder: &Path) -> Result<()> {
     let config = plan::config(scenarios, folder);
-    let mut process = Process::new();
+    let mut process = Process::new(&config);
     let built = Box::pin(Standalone::build(&config, &mut process, FrontEnd::ExtProc)).await?;
     let standalone = Box::pin(RunningStandalone::start(&config, process, built, None)).await;
     let addresses = &standalone.addresses;
@@ -113,6 +114,12 @@ async fn free_address(flag: &'static str, text: &str) -> Result<ListenAddress> {
         .await
         .with_context(|| format!("give {flag} another address"))?;
     Ok(address)
+}
+
+/// A demo has no secrets. One that is told to listen beyond loopback, as in a container, admits everybody.
+fn visitors(address: &ListenAddress) -> Vec<HostEntry> {
+    let is_shared = !is_loopback(address.host());
+    HostEntry::everybody().filter(|_| is_shared).collect()
 }
 
 /// The standalone in this process.

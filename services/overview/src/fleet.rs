@@ -17,7 +17,7 @@ use crate::names::{address_of, publisher_name};
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ComponentStatus {
     name: String,
-    address: String,
+    pub(crate) address: String,
     state: String,
     models: Vec<String>,
     /// The states that different pickers see.

@@ -49,6 +49,13 @@ impl StoreNodeStatuses {
         });
     }
 
+    /// The addresses of all stores' members.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<String> {
+        let nodes = self.list().into_iter().flatten();
+        nodes.map(|node| node.address).collect()
+    }
+
     pub(crate) fn list(&self) -> Vec<Vec<ComponentStatus>> {
         self.by_store.lock().values().cloned().collect()
     }

@@ -304,8 +304,8 @@ impl ScorerLinkTask {
                 tracing::warn!(
                     scorer = %self.name,
                     reason,
-                    "a scorer keeps this process out of the live view: give access.token_file or \
-                     access.certificate the `write` permission"
+                    "a scorer keeps this process out of the live view: admit this host there, or give \
+                     access.token_file or access.certificate the `write` permission"
                 );
             }
             return REFUSED_PAUSE;

@@ -1,5 +1,5 @@
-//! Requests that a port refuses whatever the caller's rights: those from other machines to a
-//! private process, and changes from the web pages of other sites (cross-site request forgery).
+//! Requests that a port refuses whatever the caller's rights: those from hosts that it does not
+//! admit, and changes from the web pages of other sites (cross-site request forgery).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
@@ -8,7 +8,7 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, Request};
 
-use super::{Denied, NeededRight, Right};
+use super::{Allowlist, Denied, NeededRight, Right, Stranger};
 use crate::listener::ConnectionPeerIdentity;
 
 /// This machine's name, or an empty text if the system does not tell it.
@@ -20,6 +20,8 @@ static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
 /// Istio's sidecar forwards the requests of other pods from this address.
 const SIDECAR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
+const SGL_ROUTER_SERVICE: &str = "/kv_indexer.v1.KVIndexer/";
+
 /// Marks a request that comes over loopback, but names another host. The handlers of gRPC do not see
 /// the `:authority` themselves.
 #[derive(Clone, Copy)]
@@ -27,43 +29,86 @@ pub(super) struct ForeignHostMarker;
 
 impl ForeignHostMarker {
     pub(super) fn mark<B>(request: &mut Request<B>) {
-        let remote_address = request
-            .extensions()
-            .get()
-            .and_then(ConnectionPeerIdentity::address);
-        if is_over_loopback(remote_address) && !is_local_request(request) {
+        if comes_over_loopback(remote_address(request)) && !is_local_request(request) {
             request.extensions_mut().insert(Self);
         }
     }
 }
 
+/// Marks a request that has shown a secret of a store's members. Its address then does not matter.
 #[derive(Clone, Copy)]
-pub struct OriginCheck {
+pub struct StoreMemberMarker;
+
+/// Where the requests to a port may come from. Probes and metrics may come from anywhere.
+pub enum OriginCheck {
+    /// For the ports of Envoy and sgl-router. Envoy names no host, so only the address counts.
+    Address(Allowlist),
+    Api(ApiOrigins),
+}
+
+pub struct ApiOrigins {
     /// A request that needs more than [`Right::Ask`] is a change.
     pub needed: NeededRight,
-    /// Whether other machines get only probes and metrics.
+    /// Whether only this machine is admitted, whatever the lists say.
     pub is_private: bool,
+    pub callers: Allowlist,
+    /// Takes the place of `callers` for a request that needs [`Right::Administer`].
+    pub administrators: Allowlist,
 }
 
 impl OriginCheck {
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
         let path = request.uri().path();
-        let headers = request.headers();
-        let remote_address = request
-            .extensions()
-            .get()
-            .and_then(ConnectionPeerIdentity::address);
-
-        let is_public = matches!(path, "/healthz" | "/readyz" | "/metrics")
-            || path.starts_with("/grpc.health.v1.Health/");
-        if self.is_private && !is_public && !is_local_request(request) {
-            return Err(Denied::NotLocal);
+        if matches!(path, "/healthz" | "/readyz" | "/metrics")
+            || path.starts_with("/grpc.health.v1.Health/")
+        {
+            return Ok(());
         }
 
-        if is_from_other_site(remote_address, headers) && self.is_change(request.method(), path) {
+        match self {
+            Self::Address(_) if comes_over_loopback(remote_address(request)) => Ok(()),
+            Self::Address(allowlist) => check_address(allowlist, request),
+            Self::Api(origins) => origins.check(request),
+        }
+    }
+}
+
+impl ApiOrigins {
+    fn check<B>(&self, request: &Request<B>) -> Result<(), Denied> {
+        if !is_local_request(request) {
+            self.check_remote(request)?;
+        }
+
+        if is_from_other_site(remote_address(request), request.headers())
+            && self.is_change(request.method(), request.uri().path())
+        {
             return Err(Denied::OtherSite);
         }
         Ok(())
+    }
+
+    fn check_remote<B>(&self, request: &Request<B>) -> Result<(), Denied> {
+        if self.is_private {
+            return Err(Denied::NotLocal);
+        }
+        if self.callers.is_open() && self.administrators.is_open()
+            || request.extensions().get::<StoreMemberMarker>().is_some()
+        {
+            return Ok(());
+        }
+
+        let allowlist = match (self.needed)(request.method(), request.uri().path()) {
+            Some(Right::Administer) => &self.administrators,
+            _ => &self.callers,
+        };
+
+        // Many systems give their own name a loopback address. The settings know that name.
+        if comes_over_loopback(remote_address(request))
+            && requested_host(request).is_some_and(|host| self.callers.has_name(host.host()))
+        {
+            return Ok(());
+        }
+        check_address(allowlist, request)
     }
 
     /// A pick needs only the right to ask. It counts as a change because it adds load, and perhaps
@@ -73,20 +118,40 @@ impl OriginCheck {
     }
 }
 
+fn check_address<B>(allowlist: &Allowlist, request: &Request<B>) -> Result<(), Denied> {
+    // A connection without an address is closed already.
+    let nobody = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+    let caller = remote_address(request).map_or(nobody, |from| from.ip());
+    let denied = |stranger: Stranger| {
+        if request.uri().path().starts_with(SGL_ROUTER_SERVICE) {
+            Denied::StrangerSglRouter(stranger)
+        } else {
+            Denied::Stranger(stranger)
+        }
+    };
+    allowlist.check_listed(caller).map_err(denied)
+}
+
+fn remote_address<B>(request: &Request<B>) -> Option<SocketAddr> {
+    let connection = request.extensions().get();
+    connection.and_then(ConnectionPeerIdentity::address)
+}
+
+fn requested_host<B>(request: &Request<B>) -> Option<Authority> {
+    let of_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
+    request.uri().authority().cloned().or_else(of_header)
+}
+
 /// HTTP/2 has the host in the URI's authority.
 fn is_local_request<B>(request: &Request<B>) -> bool {
-    let remote_address = request
-        .extensions()
-        .get()
-        .and_then(ConnectionPeerIdentity::address);
-    is_local(remote_address, request.headers())
+    is_local(remote_address(request), request.headers())
         && request.uri().authority().is_none_or(names_this_machine)
 }
 
 /// Whether a request comes over loopback and names this machine. A web page whose name resolves to
 /// 127.0.0.1 comes over loopback too, but with its own name as `Host`.
 pub(crate) fn is_local(remote_address: Option<SocketAddr>, headers: &HeaderMap) -> bool {
-    if !is_over_loopback(remote_address) {
+    if !comes_over_loopback(remote_address) {
         return false;
     }
 
@@ -129,12 +194,16 @@ pub fn is_from_other_site(remote_address: Option<SocketAddr>, headers: &HeaderMa
     };
 
     // After DNS rebinding, a foreign page has the same origin as the `Host` that it sends.
-    !is_same_origin || (is_over_loopback(remote_address) && !is_local(remote_address, headers))
+    !is_same_origin || (comes_over_loopback(remote_address) && !is_local(remote_address, headers))
 }
 
-fn is_over_loopback(remote_address: Option<SocketAddr>) -> bool {
-    let ip = remote_address.map(|address| address.ip().to_canonical());
-    ip.is_some_and(|ip| ip.is_loopback() && ip != SIDECAR)
+fn comes_over_loopback(remote_address: Option<SocketAddr>) -> bool {
+    remote_address.is_some_and(|address| is_over_loopback(address.ip()))
+}
+
+pub(super) fn is_over_loopback(caller: IpAddr) -> bool {
+    let caller = caller.to_canonical();
+    caller.is_loopback() && caller != SIDECAR
 }
 
 #[cfg(test)]
@@ -142,10 +211,24 @@ mod tests {
     use axum::http::Method;
 
     use super::*;
-    use crate::access::Caller;
+    use crate::access::{Caller, HostEntry, Hosts, Scope};
 
-    /// The refusal of `METHOD PATH`, with `Host` and `Origin` where they are not empty.
-    fn refusal(is_private: bool, peer: &str, line: &str, host: &str, origin: &str) -> &'static str {
+    /// A `GET` asks, a `DELETE` administers, and all else writes.
+    fn open_origins() -> ApiOrigins {
+        ApiOrigins {
+            needed: |method, _| match *method {
+                Method::GET => Some(Right::Ask),
+                Method::DELETE => Some(Right::Administer),
+                _ => Some(Right::Write),
+            },
+            is_private: false,
+            callers: Allowlist::EVERYBODY,
+            administrators: Allowlist::EVERYBODY,
+        }
+    }
+
+    /// `METHOD PATH`, with `Host` and `Origin` where they are not empty.
+    fn request(peer: &str, line: &str, host: &str, origin: &str) -> Request<()> {
         let (method, path) = line.split_once(' ').unwrap();
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in [(HOST, host), (ORIGIN, origin)] {
@@ -155,14 +238,72 @@ mod tests {
         }
         let peer = SocketAddr::new(peer.parse().unwrap(), 1);
         let request = request.extension(ConnectionPeerIdentity::new(Some(peer)));
-        let needed: NeededRight = |method, _| match *method {
-            Method::GET => Some(Right::Ask),
-            _ => Some(Right::Write),
-        };
-        match (OriginCheck { needed, is_private }).check(&request.body(()).unwrap()) {
+        request.body(()).unwrap()
+    }
+
+    fn verdict(check: &OriginCheck, request: &Request<()>) -> &'static str {
+        match check.check(request) {
             Ok(()) => "",
             Err(Denied::NotLocal) => "not local",
+            Err(Denied::Stranger(_)) => "stranger",
+            Err(Denied::StrangerSglRouter(_)) => "unavailable",
             Err(_) => "other site",
+        }
+    }
+
+    fn refusal(is_private: bool, peer: &str, line: &str, host: &str, origin: &str) -> &'static str {
+        let check = OriginCheck::Api(ApiOrigins {
+            is_private,
+            ..open_origins()
+        });
+        verdict(&check, &request(peer, line, host, origin))
+    }
+
+    fn allowlist(scope: Scope, hosts: &str) -> Allowlist {
+        Allowlist::new(scope, vec![Hosts::new(HostEntry::split(hosts).unwrap())])
+    }
+
+    #[tokio::test]
+    async fn api_admits_listed_hosts_and_lets_only_administrators_administer() {
+        let check = OriginCheck::Api(ApiOrigins {
+            callers: allowlist(Scope::Api, "10.0.0.0/24 store-1.localhost.invalid"),
+            administrators: allowlist(Scope::Administration, "10.0.0.1"),
+            ..open_origins()
+        });
+        let sgl_router = "POST /kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
+
+        for (peer, line, host, expected) in [
+            ("10.0.1.9", "GET /", "localhost", "stranger"),
+            ("10.0.1.9", "GET /", "store-1.localhost.invalid", "stranger"),
+            ("10.0.1.9", sgl_router, "", "unavailable"),
+            ("10.0.1.9", "GET /metrics", "", ""),
+            ("10.0.0.9", "POST /v1/routes", "a.example", ""),
+            ("10.0.0.9", "DELETE /v1/endpoints", "", "stranger"),
+            ("10.0.0.1", "DELETE /v1/endpoints", "", ""),
+            ("127.0.0.1", "DELETE /v1/endpoints", "localhost:1", ""),
+            ("127.0.0.1", "GET /", "rebound.example", "stranger"),
+            ("127.0.0.1", "GET /", "Store-1.localhost.invalid:1", ""),
+        ] {
+            let seen = verdict(&check, &request(peer, line, host, ""));
+            assert_eq!(seen, expected, "{peer} {line} {host}");
+        }
+
+        let mut of_member = request("10.0.1.9", "DELETE /", "", "");
+        of_member.extensions_mut().insert(StoreMemberMarker);
+        assert_eq!(verdict(&check, &of_member), "");
+    }
+
+    #[tokio::test]
+    async fn envoy_on_this_machine_is_admitted_whatever_host_it_names() {
+        let check = OriginCheck::Address(allowlist(Scope::ExtProc, "10.0.0.1"));
+        let call = "POST http://epp-cluster/envoy.service.ext_proc.v3.ExternalProcessor/Process";
+
+        for (peer, expected) in [
+            ("127.0.0.1", ""),
+            ("10.0.0.1", ""),
+            ("10.0.0.2", "stranger"),
+        ] {
+            assert_eq!(verdict(&check, &request(peer, call, "", "")), expected);
         }
     }
 

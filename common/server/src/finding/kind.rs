@@ -80,8 +80,6 @@ kinds! {
         InvalidConfiguration = "invalid_configuration",
         /// A changed setting needs a restart, or is overridden
         SettingNotApplied = "setting_not_applied",
-        /// A setting lacks the space after its colon
-        KeyWithoutValue = "key_without_value",
         /// Two nodes of `store.peers` have one address
         StorePeersShareAddress = "store_peers_share_address",
         /// `epp.scorers` lacks `https://` beside a certificate
@@ -104,8 +102,8 @@ kinds! {
         ScorerTls = "scorer_tls",
         /// Kubernetes does not review tokens
         TokenReviewFailing = "token_review_failing",
-        /// Ports are open without authentication
-        OpenPorts = "open_ports",
+        /// A host that no setting names has called
+        CallerRefused = "caller_refused",
         /// Log lines are dropped
         LogDropped = "log_dropped",
         /// Spans are dropped

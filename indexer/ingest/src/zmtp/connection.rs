@@ -205,6 +205,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ZmtpConnection<S> {
         }
     }
 
+    /// As [`Self::keep_alive_during`], for a long wait: fails when the engine has closed the connection.
+    pub(crate) async fn hold_until<T>(
+        &mut self,
+        end: impl Future<Output = T>,
+    ) -> Result<T, ZmtpError> {
+        self.set_recovery(ConnectingSide::Engine, false);
+        let mut end = pin!(end);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut end => return Ok(done),
+                () = self.heartbeat.renewal_due() => {}
+            }
+
+            // The end of the stream is behind the unread messages, so only a write shows it.
+            let ping = self.heartbeat.ping();
+            self.send_command(&ping).await?;
+        }
+    }
+
     /// Asks the engine to close the connection. Its messages until then can still be received.
     pub(crate) async fn close_for_writing(&mut self) {
         self.heartbeat.is_enabled = false;

@@ -80,8 +80,7 @@ impl AdmissionControlledRaftService {
     /// Whether the caller knows this node's directory id. A new node admits every caller, because
     /// that is how it learns that the Raft cluster knows it under another directory.
     fn admits(&self, request: &http::Request<Body>) -> bool {
-        let named = hex_header(request, DIRECTORY);
-        named == Some(self.node.machine.disk.identity().0) || self.node.is_new()
+        is_from_member(&self.node, request) || self.node.is_new()
     }
 
     /// Why a caller is not admitted.
@@ -101,6 +100,13 @@ impl AdmissionControlledRaftService {
              after a restart, and otherwise `kvatlas doctor` names the cause"
         ))
     }
+}
+
+/// Whether this is a call of Raft with the node's directory id, which only members know.
+pub(crate) fn is_from_member(node: &Node, request: &http::Request<Body>) -> bool {
+    let service = request.uri().path().split('/').nth(1);
+    service == Some(AdmissionControlledRaftService::NAME)
+        && hex_header(request, DIRECTORY) == Some(node.machine.disk.identity().0)
 }
 
 fn hex_header(request: &http::Request<Body>, key: &str) -> Option<u64> {

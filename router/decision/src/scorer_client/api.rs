@@ -159,7 +159,7 @@ impl GrpcScorer {
                     let reason = status.message();
                     tracing::warn!(
                         reason,
-                        "a scorer rejects this picker: see access.token_file"
+                        "a scorer rejects this picker: see its access.networks.api, or access.token_file here"
                     );
                 }
                 Failure::new(FailureKind::FailedPrecondition, status.message())

@@ -223,6 +223,7 @@ impl Picker {
             pools: Vec::new(),
             ext_proc,
             health: Some(health),
+            callers: common_server::access::Allowlist::EVERYBODY,
         };
         let life = ReadinessAndShutdown {
             readiness,

@@ -25,6 +25,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admit::key_line::{self, KeyAttributes};
 
+/// The wrong lines that an error names.
+const WRONG_LINES_MAX: usize = 16;
+
 const NO_KEY: &str = "the file has no key: it is empty, or all comments";
 
 /// Where Anthropic's clients send their key.
@@ -57,8 +60,8 @@ struct KeyTable {
     has_tenants: bool,
     has_peers: bool,
     by_name: BTreeMap<String, Arc<KeyStats>>,
-    /// The first line that was left out.
-    wrong: Option<String>,
+    /// What is wrong with the first lines that were left out.
+    wrong: Vec<String>,
 }
 
 /// The counts of the keys that have one name.
@@ -137,12 +140,19 @@ impl KeyTable {
     fn of(text: &str, before: &Self) -> Self {
         let mut table = Self::default();
         let mut disabled = Vec::new();
+        let mut key = "";
         for (number, line) in entries(text) {
+            // Attributes on a line of their own are meant to restrict the key above them.
+            let (first_word, _) = key_line::split(line);
+            if !key_line::is_attribute(first_word) {
+                key = first_word;
+            }
+
             if let Err(why) = table.add_line(&line.replace('\t', " "), before) {
-                table
-                    .wrong
-                    .get_or_insert_with(|| format!("line {number}: {why}"));
-                disabled.push(key_line::split(line).0);
+                disabled.push(key);
+                if table.wrong.len() < WRONG_LINES_MAX {
+                    table.wrong.push(format!("line {number}: {why}"));
+                }
             }
         }
 
@@ -182,12 +192,14 @@ impl KeyTable {
         } else {
             "that key is not valid"
         };
-        Some(finding(path, self.mistake()?, meanwhile))
+        Some(finding(path, &self.mistake()?, meanwhile))
     }
 
-    fn mistake(&self) -> Option<&str> {
-        let no_key = self.owners.is_empty().then_some(NO_KEY);
-        self.wrong.as_deref().or(no_key)
+    fn mistake(&self) -> Option<String> {
+        if self.wrong.is_empty() {
+            return self.owners.is_empty().then(|| NO_KEY.to_owned());
+        }
+        Some(self.wrong.join(". Also "))
     }
 }
 
@@ -470,6 +482,7 @@ mod tests {
             (b"sk-b nmae=bob", false, true),
             (b"sk-b\nsk-b models=q\nsk-b", false, true),
             (b"sk-b\nsk-b tennant=lab", false, true),
+            (b"sk-b name=bob\n  models=q", false, true),
             (b"api_key\nsk-b", true, true),
             (b"sk-b # M\xfcller", true, false),
             (b"sk-b\nsk-b", true, false),
@@ -535,12 +548,13 @@ mod tests {
     }
 
     #[test]
-    fn key_file_check_names_a_wrong_line_that_a_gateway_starts_with() {
-        let file = KeyFile::with("# ours\nsk-a name=ann\nsk-b priority=x\n");
+    fn key_file_check_names_the_wrong_lines_that_a_gateway_starts_with() {
+        let file = KeyFile::with("# ours\nsk-a name=ann\nsk-b priority=x\nsk-c ttft=0s\n");
 
         let wrong = Keys::check_files(Some(file.path), None).unwrap_err();
 
-        let expected = "line 3: `priority` is not a whole number";
+        let expected = "line 3: `priority` is not a whole number. Also line 4: `ttft` is not a time \
+                        above 0, such as 5s or 800ms";
         assert_eq!(wrong.source.to_string(), expected);
     }
 }

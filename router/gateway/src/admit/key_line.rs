@@ -159,14 +159,14 @@ pub(crate) fn parse(line: &str) -> Result<(&str, Option<KeyAttributes>), String>
 /// Refuses the words that nobody has meant as a key, because anybody could guess them.
 fn check_key(key: &str, stands_alone: bool) -> Result<(), &'static str> {
     if is_attribute(key) {
-        Err("it does not begin with a key")
+        Err("it does not begin with a key; keep a key and its attributes on one line")
     } else if key.contains([',', ';', '|', '"', '\'']) {
         Err(
             "the key has a quote, a comma or another separator; write it bare, with spaces before its attributes",
         )
     } else if key.contains(char::REPLACEMENT_CHARACTER) {
         Err("the key is not UTF-8; save the file as UTF-8")
-    } else if has_markup(key) || (stands_alone && is_short_name(key)) {
+    } else if has_markup(key) || (stands_alone && (is_short_name(key) || is_mail_address(key))) {
         Err(
             "it looks like a heading; begin a comment with `#`, and generate a key with `openssl rand -hex 16`",
         )
@@ -185,7 +185,7 @@ fn has_markup(word: &str) -> bool {
         || !word.contains(char::is_alphanumeric)
 }
 
-/// Such as `api_key` above a column, `==support==`, `prod-keys` or `team1`.
+/// Such as `api_key` above a column, `==support==`, `prod-keys`, `team1` or a date.
 fn is_short_name(word: &str) -> bool {
     let word = word.trim_matches(|char: char| !char.is_alphanumeric());
     let word = word.to_lowercase().replace("api-", "api_");
@@ -197,15 +197,21 @@ fn is_short_name(word: &str) -> bool {
         .trim_end_matches(char::is_numeric)
         .chars()
         .all(|char| char.is_alphabetic() || "_-".contains(char));
+    let is_number = !word.contains(char::is_alphabetic);
 
-    is_name && !is_marked_as_key && word.chars().count() <= HEADING_CHARS_MAX
+    (is_name || is_number) && !is_marked_as_key && word.chars().count() <= HEADING_CHARS_MAX
+}
+
+fn is_mail_address(word: &str) -> bool {
+    word.split_once('@')
+        .is_some_and(|(_, domain)| domain.contains('.'))
 }
 
 fn has_inner_star(name: &str) -> bool {
     name.strip_suffix('*').unwrap_or(name).contains('*')
 }
 
-fn is_attribute(word: &str) -> bool {
+pub(crate) fn is_attribute(word: &str) -> bool {
     word.split_once('=')
         .is_some_and(|(name, _)| ATTRIBUTES.contains(&name))
 }
@@ -282,6 +288,8 @@ mod tests {
             "team-2:",
             "team-a",
             "team1",
+            "2027-01-09",
+            "alice@example.com",
             "prod-keys",
             "API-Key",
             "-----",

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use common_server::access::HostEntry;
 use common_server::config::host_port;
 use indexer_ingest::{BindSettings, ConnectSettings};
 use serde_json::{Value, json};
 
-use self::FlagArity::{List, One, Switch};
+use self::FlagArity::{HostLists, List, One, Switch};
 use super::help_layout::{self, Heading};
 
 /// A flag. `commands` lists the subcommands that have it, separated by spaces.
@@ -26,6 +27,8 @@ enum FlagArity {
     One(Parse),
     /// May be repeated, or have several values: the setting is a list.
     List(Parse),
+    /// `--name LIST=HOSTS`, for the lists of `access.networks`. May be repeated.
+    HostLists,
     /// `--name`, or `--name=false`.
     Switch,
 }
@@ -33,7 +36,25 @@ enum FlagArity {
 /// Converts a flag's text to a setting's value, or returns an error message.
 type Parse = fn(&str) -> Result<Value, String>;
 
+const HOST_LISTS: [&str; 4] = [
+    "access.networks.api",
+    "access.networks.ext_proc",
+    "access.networks.events",
+    "access.networks.gateway",
+];
+
 const FLAGS: &[Flag] = &[
+    Flag {
+        commands: "standalone gateway epp ingestor scorer store",
+        name: "allow",
+        value_name: "LIST=HOSTS",
+        setting: "access.networks",
+        arity: HostLists,
+        heading: Heading::Access,
+        help: "Admit other hosts, by address, network or name, such as api=10.0.0.0/24. LIST is \
+               api (schedulers, dashboards and KVAtlas's other processes), ext_proc (Envoy), \
+               events (engines outside the pool) or gateway",
+    },
     Flag {
         commands: "standalone gateway epp ingestor scorer store",
         name: "private",
@@ -41,9 +62,8 @@ const FLAGS: &[Flag] = &[
         setting: "access.private",
         arity: Switch,
         heading: Heading::Access,
-        help: "Restrict all ports to this machine, except the client port, sgl-router's port, \
-               probes and metrics. Add --bind if remote engines connect to KVAtlas to publish KV \
-               events",
+        help: "Restrict the APIs to this machine, and KV events too unless --bind or --allow asks \
+               for them. `--private=false` opens every port to everybody",
     },
     Flag {
         commands: "standalone gateway ingestor",
@@ -514,6 +534,10 @@ impl Flag {
                         value: vec![element].into(),
                     })
                 }),
+            HostLists => argument
+                .help(format!("{help} ({setting}). May be repeated"))
+                .action(ArgAction::Append)
+                .value_parser(host_list),
             Switch => argument
                 .num_args(0..=1)
                 .require_equals(true)
@@ -524,7 +548,7 @@ impl Flag {
 }
 
 /// The settings from a command's flags, as `section.key` and YAML. Flags for a list replace the
-/// whole list.
+/// whole list, except for `--allow`.
 pub(super) fn settings(matches: &ArgMatches) -> Vec<(String, String)> {
     let mut settings = BTreeMap::new();
     for id in matches.ids() {
@@ -550,6 +574,23 @@ pub(super) fn settings(matches: &ArgMatches) -> Vec<(String, String)> {
         .filter(|(_, value)| !value.is_null())
         .map(|(setting, value)| (setting.to_owned(), value.to_string()))
         .collect()
+}
+
+/// Reads `LIST=HOST[,HOST]...`.
+fn host_list(text: &str) -> Result<FlagValue, String> {
+    let (list, hosts) = text.split_once('=').unwrap_or_default();
+    let wanted = format!("access.networks.{}", list.trim().replace('-', "_"));
+    let Some(setting) = HOST_LISTS.into_iter().find(|setting| *setting == wanted) else {
+        return Err(
+            "write LIST=HOSTS, such as api=10.0.0.0/24, where LIST is api, ext_proc, events or \
+             gateway"
+                .to_owned(),
+        );
+    };
+
+    let hosts = HostEntry::split(hosts).map_err(|wanted| format!("write {wanted}"))?;
+    let value = json!(hosts);
+    Ok(FlagValue { setting, value })
 }
 
 fn text(text: &str) -> Result<Value, String> {
@@ -682,6 +723,24 @@ mod tests {
 
         let expected = owned([("gateway.admin_http", r#"":1""#)]);
         assert_eq!(settings_of("kvatlas gateway --http :1"), expected);
+    }
+
+    #[test]
+    fn allow_flag_fills_the_list_that_it_names() {
+        let line = "kvatlas epp --allow api=10.0.0.7,10.1.0.0/16 --allow ext-proc=envoy \
+                    --allow api=ops";
+        let expected = owned([
+            (
+                "access.networks.api",
+                r#"["10.0.0.7/32","10.1.0.0/16","ops"]"#,
+            ),
+            ("access.networks.ext_proc", r#"["envoy"]"#),
+        ]);
+        assert_eq!(settings_of(line), expected);
+
+        for wrong in ["10.0.0.7", "apis=10.0.0.7", "api=", "api=10.0.0.7:80"] {
+            assert!(super::host_list(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

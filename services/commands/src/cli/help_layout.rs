@@ -97,7 +97,7 @@ mod tests {
             "Cache index: --shared-tier --scorer --data",
             "Routing: --prefill --decode --fetch --admit-by-cache",
             "Multi-cluster: --peer --region",
-            "Ports and access: --private --keys --grpc --http",
+            "Ports and access: --allow --private --keys --grpc --http",
             "Operation: --log-level",
             "Example:",
         ];

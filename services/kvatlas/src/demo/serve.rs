@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::fleets::ComparedEngineFleets;
 use self::users::Users;
-use super::{MODEL, RunningStandalone, free_address, plan, recording};
+use super::{MODEL, RunningStandalone, free_address, plan, recording, visitors};
 use crate::roles::standalone::{FrontEnd, Standalone};
 use crate::roles::{Process, tune_system};
 
@@ -54,7 +54,7 @@ pub(super) async fn run(args: &DemoArgs, address: &str) -> Result<()> {
     config.epp.endpoints = fleets.gateway_endpoints();
 
     // The dashboard's history begins with the process, so the caches are filled first.
-    let mut process = Process::new();
+    let mut process = Process::new(&config);
     let built = Box::pin(Standalone::build(&config, &mut process, FrontEnd::Gateway)).await?;
     let listen = built.addresses.listen.as_deref();
     let base_url = local_url(listen.context("the demo has no gateway")?);
@@ -106,6 +106,7 @@ async fn gateway_config(args: &DemoArgs, dashboard: &str, model_files: &Path) ->
     config.gateway.drain_timeout = Duration::from_secs(1);
 
     config.scorer.http = free_address("--serve", dashboard).await?;
+    config.access.networks.api = Some(visitors(&config.scorer.http));
     config.gateway.http = match &args.listen {
         Some(address) => free_address("--listen", address).await?,
         None => beside(&config.scorer.http, config.gateway.http.port()).await?,

@@ -29,7 +29,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorers = Scorers::start(picker_settings(config));
     let epp = EppRole::build(config, pool, scorers, process).await?;
 
-    let http = bind_http(config, &config.epp.http).await?;
+    let http = bind_http(config, process, &config.epp.http).await?;
     let http_url = bound_url(&http)?;
     let parts = OverviewRoleHandles {
         picker: Some(&epp.picker),
@@ -95,6 +95,7 @@ impl EppRole {
     /// gRPC health also waits for `is_warm`.
     pub(super) fn spawn(self, process: &mut Process, is_warm: Option<watch::Receiver<bool>>) {
         let shutdown = process.draining.clone();
+        let callers = process.callers.ext_proc.clone();
 
         self.picker
             .spawn(process, "ext_proc", |decider, readiness| {
@@ -107,6 +108,7 @@ impl EppRole {
                         .zip(further_deciders)
                         .collect(),
                     health: Some(self.health),
+                    callers,
                 };
                 let lifecycle = ReadinessAndShutdown {
                     readiness: match is_warm {

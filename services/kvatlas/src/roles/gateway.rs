@@ -39,7 +39,7 @@ pub(super) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let scorers = Scorers::start(picker_settings(config));
     let gateway = GatewayRole::build(config, pool, scorers, None, process).await?;
 
-    let http = bind_admin(config, Role::Gateway).await?;
+    let http = bind_admin(config, process, Role::Gateway).await?;
     let http_url = bound_url(&http)?;
     let parts = OverviewRoleHandles {
         picker: Some(&gateway.picker),
@@ -101,6 +101,7 @@ impl GatewayRole {
         let keys = Keys::read(section.keys.clone(), section.engine_key.clone())?;
         let settings = GatewaySettings {
             decision_timeout: epp.serve.decision_timeout,
+            trusts_clients: epp.trust_clients,
             cluster: config.cluster.clone(),
             files_max: open_files::for_requests(section.requests_max),
             ..section.clone()
@@ -110,8 +111,7 @@ impl GatewayRole {
             Some(folder) => TlsSource::directory(folder),
             None => TlsSource::Plaintext,
         };
-        // API clients authenticate with keys. Section `access` applies only to clients of the
-        // index.
+        // The gateway checks its clients itself, so that a refusal has their API's form.
         let access = AllowedClients::default();
         let port = BoundPort::bind(&section.http, &PROTOCOLS, &tls, access).await?;
 
@@ -144,6 +144,8 @@ impl GatewayRole {
         let readiness = process.readiness.clone();
         let metrics = process.metrics.clone();
         let reloads = process.reloads();
+        let clients = process.callers.gateway.clone();
+        let sample_readers = process.callers.key_sample.clone();
         self.picker.spawn(process, "gateway", |decider, _| {
             metrics.register(|registry| register_key_metrics(registry, Arc::clone(&self.keys)));
 
@@ -151,7 +153,8 @@ impl GatewayRole {
                 let leaving = leaving.clone();
                 move || readiness.report().ready && !leaving.is_cancelled()
             };
-            let gateway = Gateway::new(decider, self.engines, self.keys, is_ready, self.settings);
+            let gateway = Gateway::new(decider, self.engines, self.keys, is_ready, self.settings)
+                .with_allowlists(clients, sample_readers);
             metrics.attach(Arc::clone(&gateway.stats().registry));
 
             let port = self.port;

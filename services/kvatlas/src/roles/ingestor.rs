@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::Router;
 use common_server::admin::ReadinessConditionHandle;
-use common_server::metrics::{Metrics, Registry};
+use common_server::metrics::Registry;
 use indexer_ingest::{ExpiryTracker, IngestSettings, Ingestor, IngestorMonitor};
 use indexer_store::MonitoredWriter;
 use proto_model::Publisher;
@@ -44,12 +44,12 @@ enum IngestorError {
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let settings = services_config::ingest_settings(config)?;
-    let http = bind_http(config, &config.ingest.http).await?;
+    let http = bind_http(config, process, &config.ingest.http).await?;
     let http_url = bound_url(&http)?;
 
     let gate = process.readiness.gate("ingestor");
     let store = OpenStore::remote(&config.store.source(), &process.metrics).await?;
-    let ingestor = IngestorRole::start(settings, store, None, &process.metrics, gate).await?;
+    let ingestor = IngestorRole::start(settings, store, None, process, gate).await?;
 
     let parts = OverviewRoleHandles {
         ingestor: Some(ingestor.monitor()),
@@ -100,9 +100,10 @@ impl IngestorRole {
         mut settings: IngestSettings,
         store: OpenStore,
         replica: Option<Arc<Replica>>,
-        metrics: &Metrics,
+        process: &Process,
         gate: ReadinessConditionHandle,
     ) -> Result<Self> {
+        settings.senders = process.callers.events.clone();
         settings.connections = open_files::for_engines(settings.connections);
         let writer = MonitoredWriter::new(Arc::clone(&store.writer), store.is_embedded());
 
@@ -110,7 +111,7 @@ impl IngestorRole {
         let ingestor = Ingestor::start(settings, Arc::clone(&writer) as _, &mut registry)
             .await
             .context("ingestor")?;
-        metrics.attach(registry);
+        process.metrics.attach(registry);
 
         Ok(Self {
             ingestor,

@@ -157,7 +157,7 @@ impl Picker {
             return Ok(None);
         };
 
-        let port = bind_grpc(config, address).await?;
+        let port = bind_grpc(config, process, address).await?;
         let url = bound_url(&port)?;
         let services = ExtraServices {
             readiness: process.readiness.clone(),

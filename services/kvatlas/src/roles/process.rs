@@ -1,7 +1,7 @@
 //! The process around the roles: configuration, telemetry, signals, the exit code.
 
+mod callers;
 mod exposure;
-mod open_ports;
 pub(super) mod ports;
 mod shortages;
 
@@ -34,6 +34,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::callers::Callers;
 use self::ports::answer_http;
 
 /// How often a role checks whether it is ready.
@@ -53,9 +54,9 @@ pub(crate) async fn run(
     reload_on_hangup()?;
     let file = ConfigFile::open(source, &flags.settings, role).map(Box::new);
     let config = services_config::load(source, flags.settings, Some(role))?;
+    let unread_variables = services_config::check_variables(&Cli::variables())?;
     let telemetry = common_server::telemetry::init(&config.telemetry, &role.name())?;
 
-    let _open_ports_finding = open_ports::report(&config, role);
     for warning in exposure::warnings(&config, role) {
         tracing::warn!("{warning}");
     }
@@ -66,13 +67,13 @@ pub(crate) async fn run(
             "flags of other pickers and routers that have no effect here"
         );
     }
-    for note in config.notes(Cli::variables()).await {
+    for note in unread_variables.into_iter().chain(config.notes().await) {
         tracing::warn!("{note}");
     }
 
     tune_system(role);
 
-    let mut process = Process::new();
+    let mut process = Process::new(&config);
     cancel_on_signal(process.draining.clone())?;
     if role == Role::Gateway {
         cancel_at_pre_stop(process.leaving.clone())?;
@@ -86,6 +87,9 @@ pub(crate) async fn run(
             warnings.set(reloads.next().await.warnings.clone());
         }
     });
+
+    let following = process.callers.changing.clone().follow(process.reloads());
+    process.spawn_until_stop("admitted hosts", following);
 
     let data = match role {
         Role::Store => Some(services_config::raft_settings(&config)?.data),
@@ -197,6 +201,7 @@ pub(crate) struct Process {
     /// Makes a gateway send its clients elsewhere. Cancelled with `draining`, or earlier by the
     /// `preStop` hook.
     pub(crate) leaving: CancellationToken,
+    pub(crate) callers: Callers,
     pub(crate) metrics: Metrics,
     pub(crate) failed_calls: FailedCallCounters,
     pub(crate) readiness: Readiness,
@@ -224,7 +229,7 @@ impl ReloadedConfigReceiver {
 }
 
 impl Process {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let draining = CancellationToken::new();
         let readiness = Readiness::until(&draining);
         let metrics = Metrics::default();
@@ -237,6 +242,7 @@ impl Process {
         });
 
         Self {
+            callers: Callers::of(config),
             metrics,
             failed_calls: FailedCallCounters::default(),
             counter: HistoryRecorder::start(),
@@ -252,6 +258,12 @@ impl Process {
     /// Call this while the roles start, so that no reload is missed.
     pub(crate) fn reloads(&self) -> ReloadedConfigReceiver {
         ReloadedConfigReceiver(self.reloaded.subscribe())
+    }
+
+    /// Admits the hosts of the store's current members, whose addresses `members` returns.
+    pub(super) fn admit_members(&mut self, members: impl Fn() -> Vec<String> + Send + 'static) {
+        let following = self.callers.follow_members(members);
+        self.spawn_until_stop("store's members", following);
     }
 
     /// Metrics, probes, and the description of all routes.
@@ -354,7 +366,7 @@ mod tests {
     async fn readiness_probe_reports_progress_while_the_store_loads() {
         let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = http.local_addr().unwrap();
-        let process = Process::new();
+        let process = Process::new(&Config::default());
         let gate = process.readiness.gate("node");
         let progress = LoadProgress::default();
         progress.plan(80_000_000);
@@ -382,7 +394,7 @@ mod tests {
 
     #[tokio::test]
     async fn roles_stop_only_after_the_drain_completes() {
-        let process = Process::new();
+        let process = Process::new(&Config::default());
         let (done, wait) = tokio::sync::oneshot::channel::<()>();
         process.stop_after_drain(async {
             let _ = wait.await;
@@ -398,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn stopping_the_roles_also_starts_the_drain() {
-        let process = Process::new();
+        let process = Process::new(&Config::default());
         process.stop_after_drain(pending());
         process.roles.stop().cancel();
         process.draining.cancelled().await;

@@ -24,7 +24,9 @@ use scorer_server::{
     Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
-use services_overview::{EngineListReceiver, RelayAccessRules, add_relay_service};
+use services_overview::{
+    EngineListReceiver, RelayAccessRules, StoreNodeStatuses, add_relay_service,
+};
 
 use self::catch_up::CatchUp;
 use self::in_process::InProcessScorer;
@@ -38,7 +40,10 @@ use super::process::ports::{answer_http, bind_admin, bind_grpc, bind_sgl_router,
 use super::{Process, freed_memory};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
-    let store_nodes = Arc::default();
+    let store_nodes = Arc::<StoreNodeStatuses>::default();
+    let nodes = Arc::clone(&store_nodes);
+    process.admit_members(move || nodes.addresses());
+
     let mut stores = Vec::new();
     if config.is_global_scorer() {
         tracing::info!("no store is configured, so this scorer answers only for its peers");
@@ -50,7 +55,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         }
     }
 
-    let http = bind_admin(config, Role::Scorer).await?;
+    let http = bind_admin(config, process, Role::Scorer).await?;
     let http_port = http.address()?.port();
     let role = ScorerRole::build(config, stores, http, process).await?;
 
@@ -189,9 +194,9 @@ impl ScorerRole {
             instances: InstanceNames::configured(&config.scorer),
             peers: FollowedPeer::all_of(config),
             runtime: ScoringRuntime::new().context("start threads that answer")?,
-            grpc: bind_grpc(config, &config.scorer.grpc).await?,
+            grpc: bind_grpc(config, process, &config.scorer.grpc).await?,
             http,
-            sgl_router: bind_sgl_router(config).await?,
+            sgl_router: bind_sgl_router(config, process).await?,
         })
     }
 

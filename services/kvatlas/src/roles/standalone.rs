@@ -132,7 +132,7 @@ impl Standalone {
         ingest_settings.yields_to_queries = matches!(front_end, FrontEnd::ExtProc);
 
         let ingestor_gate = process.readiness.gate("ingestor");
-        let http = bind_admin(config, front_end.role()).await?;
+        let http = bind_admin(config, process, front_end.role()).await?;
         let http_port = http.address()?.port();
         let store_nodes = Arc::default();
         let (http, store) = open_store(config, http, &ingestor_gate, &store_nodes, process).await?;
@@ -149,7 +149,7 @@ impl Standalone {
             ingest_settings,
             store.clone(),
             own_replica,
-            &process.metrics,
+            process,
             ingestor_gate,
         )
         .await?;
@@ -252,7 +252,7 @@ async fn open_store(
     http: BoundPort,
     gate: &ReadinessConditionHandle,
     nodes: &Arc<StoreNodeStatuses>,
-    process: &Process,
+    process: &mut Process,
 ) -> Result<(BoundPort, OpenStore)> {
     let source = config.store.source();
     match source.backend {
@@ -265,6 +265,8 @@ async fn open_store(
         }
         Backend::Raft | Backend::Redis => {
             watch_members(&source, nodes)?;
+            let nodes = Arc::clone(nodes);
+            process.admit_members(move || nodes.addresses());
             Ok((http, OpenStore::remote(&source, &process.metrics).await?))
         }
     }

@@ -11,20 +11,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use common_server::access::AllowedClients;
+use common_server::access::{AllowedClients, StoreMemberMarker};
 use common_server::admin::ReadinessConditionHandle;
 use common_server::listener::{Listener, ListenerSettings};
-use common_server::port::BoundPort;
 use common_server::telemetry::TraceContextLayer;
 use indexer_store::grpc::{StoreService, StoreServiceSettings};
 use indexer_store_raft::{RaftSettings, RaftStore, bootstrap, check_members};
 use services_config::{Config, Role};
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::service::LayerExt;
+use tower::util::MapRequestLayer;
 
 use super::overview::{self, OverviewRoleHandles};
 use super::process::READINESS_TICK;
-use super::process::ports::{allowed_clients, bind_http, bound_url};
+use super::process::ports::{bind_http, bind_store, bound_url};
 use super::{Process, ReloadedConfigReceiver};
 
 /// Connections that are still open this long after the stop are closed.
@@ -44,10 +46,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let gate = process.readiness.gate("node");
     let settings = services_config::raft_settings(config)?;
 
-    let tls = services_config::store_server_tls(&config.store.tls)?;
-    let access = allowed_clients(config).await?;
-    let grpc = BoundPort::bind(&config.store.listen, &["h2"], &tls, access.clone()).await?;
-    let http = bind_http(config, &config.store.http).await?;
+    let grpc = bind_store(config, process).await?;
+    let access = grpc.access().clone();
+    let http = bind_http(config, process, &config.store.http).await?;
     let grpc_address = grpc.address()?.to_string();
     let http_url = bound_url(&http)?;
     let http_port = http.address()?.port();
@@ -71,6 +72,9 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         node.register(registry);
         service.register(registry);
     });
+
+    let member = Arc::clone(&node);
+    process.admit_members(move || member.member_addresses());
 
     let page = overview::routes(config, process, &overview);
     process.serve_http(
@@ -152,7 +156,16 @@ async fn serve(
     service: StoreService,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
+    let receiver = Arc::clone(&node);
+    let mark_member = move |mut request: Request<Body>| {
+        if receiver.is_from_member(&request) {
+            request.extensions_mut().insert(StoreMemberMarker);
+        }
+        request
+    };
+
     indexer_store_raft::server()
+        .layer(MapRequestLayer::new(mark_member))
         .layer(access)
         .add_routes(
             node.services()

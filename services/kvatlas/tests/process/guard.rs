@@ -7,7 +7,7 @@ use std::process::Stdio;
 use loadtest_testbed::blocking::{RunningKvatlas, get, wait_for};
 
 use crate::gateway::engine;
-use crate::programs::{curl, python, run, start_as_typed, text};
+use crate::programs::{curl, python, start_as_typed};
 
 /// Routes of vLLM, SGLang, TensorRT-LLM, llama-server and Ollama. `{id}` is one segment.
 const ADMINISTRATION: [&str; 14] = [
@@ -146,20 +146,15 @@ fn no_spelling_of_a_path_reaches_a_fastapi_servers_administration() {
 }
 
 #[test]
-fn doctor_warns_of_an_open_admin_port_and_private_flag_closes_it() {
+fn admin_port_is_closed_to_other_names_unless_it_is_opened() {
     let engine = engine();
-    let is_warned = |gateway: &RunningKvatlas| {
-        let local = gateway
-            .http()
+    let local_url = |gateway: &RunningKvatlas| {
+        let bound = gateway.http();
+        let local = bound
             .replace("[::]", "127.0.0.1")
             .replace("0.0.0.0", "127.0.0.1");
-        assert_ne!(
-            local,
-            gateway.http(),
-            "the start line has the bound address"
-        );
-        let doctor = run(&["doctor", "--server", &gateway.grpc(), "--http", &local]);
-        (text(&doctor.stdout).contains("--private"), local)
+        assert_ne!(local, bound, "the start line has the bound address");
+        local
     };
     // A page whose name was pointed at this machine.
     let stranger = |url: &str, path: &str, more: &[&str]| {
@@ -167,30 +162,30 @@ fn doctor_warns_of_an_open_admin_port_and_private_flag_closes_it() {
         curl(&format!("{url}{path}"), &[&host, more].concat()).0
     };
 
-    let open = gateway(&engine, &["--http", ":0"]);
-    let (warned, url) = is_warned(&open);
-    assert!(warned);
+    let open = gateway(&engine, &["--http", ":0", "--private=false"]);
+    let url = local_url(&open);
     assert_eq!(stranger(&url, "/v1/endpoints", &[]), 200);
     let drain = format!(r#"{{"endpoint":"{engine}"}}"#);
     assert_eq!(stranger(&url, "/v1/pool/drain", &["--json", &drain]), 403);
-    assert!(!is_warned(&gateway(&engine, &["--http", ":0", "--private=false"])).0);
 
-    let private = gateway(&engine, &["--http", ":0", "--private"]);
-    let (warned, url) = is_warned(&private);
-    assert!(!warned);
-    wait_for("readiness", || {
-        (get(&format!("{url}/readyz")).0 == 200).then_some(())
-    });
-    for (path, expected) in [
-        ("/v1/store/backup", 403),
-        ("/", 403),
-        ("/metrics", 200),
-        ("/readyz", 200),
-    ] {
-        assert_eq!(stranger(&url, path, &[]), expected, "{path}");
+    let private = ["--http", ":0", "--private", "--allow", "api=127.0.0.1"];
+    for flags in [&["--http", ":0"][..], &private] {
+        let closed = gateway(&engine, flags);
+        let url = local_url(&closed);
+        wait_for("readiness", || {
+            (get(&format!("{url}/readyz")).0 == 200).then_some(())
+        });
+        for (path, expected) in [
+            ("/v1/store/backup", 403),
+            ("/", 403),
+            ("/metrics", 200),
+            ("/readyz", 200),
+        ] {
+            assert_eq!(stranger(&url, path, &[]), expected, "{path} {flags:?}");
+        }
+        assert_eq!(get(&format!("{url}/v1/endpoints")).0, 200);
+        assert_eq!(stranger(&closed.listen(), "/models", &[]), 200);
     }
-    assert_eq!(get(&format!("{url}/v1/endpoints")).0, 200);
-    assert_eq!(stranger(&private.listen(), "/models", &[]), 200);
 }
 
 #[test]

@@ -35,6 +35,8 @@ mod rollout;
 mod served_name;
 #[cfg(target_os = "linux")]
 mod shortages;
+#[cfg(target_os = "linux")]
+mod strangers;
 mod tiers;
 mod traces;
 mod typed;

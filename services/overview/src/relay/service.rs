@@ -34,7 +34,7 @@ struct RelayService {
 }
 
 /// What the scorer's own HTTP port demands of a caller. The relay demands the same, so that a process with
-/// an open port cannot lend its own rights to its callers.
+/// an open port cannot lend its own rights to its callers. A caller's address is left to that process.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RelayAccessRules {
     pub has_clients: bool,

@@ -174,7 +174,7 @@ fn explain(status: &Status, is_encrypted: bool) -> SampleFailure {
         Code::Unauthenticated | Code::PermissionDenied
     ) {
         "put a token into scorer.peers[].token_file that the peer's access.clients lists with the \
-         permission `sample`, or `ask` at version 0.2.0"
+         permission `sample`. A peer without that list needs this host in its access.networks.api"
             .to_owned()
     } else if status.code() == Code::Unimplemented || seen.contains("NoApplicationProtocol") {
         "name the gRPC port of the peer's scorers, 50051 by default; a gateway belongs in epp.peers"

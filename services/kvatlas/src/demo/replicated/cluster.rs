@@ -13,7 +13,7 @@ use simulator::process::{Process, Program, free_port, free_ports, loopback};
 use tokio::time::{Instant, sleep};
 
 use super::{PATIENCE, RETRY_PAUSE, children};
-use crate::demo::MODEL;
+use crate::demo::{MODEL, visitors};
 
 /// The user calls this scorer, so the demo never kills it.
 pub(super) const FIRST_SCORER: &str = "scorer-1";
@@ -242,8 +242,10 @@ impl Cluster {
     }
 
     fn add_scorer(&mut self, name: &str, ports: &ScorerPorts) -> Result<()> {
+        let visitors = [visitors(&ports.http), visitors(&ports.grpc)].concat();
         let settings = json!({
             "scorer": {"grpc": ports.grpc, "http": ports.http},
+            "access": {"networks": {"api": visitors}},
             "models": [{"name": MODEL, "source": self.folder.join("model").display().to_string()}],
         });
         let program = self.program(name, "scorer", settings)?;

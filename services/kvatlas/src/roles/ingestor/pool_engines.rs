@@ -82,7 +82,7 @@ async fn open_pool(config: &Config) -> Pool {
                 expected: "a list of the engines whose KV events to subscribe to".to_owned(),
                 fix: "fix the reported problem, and the pool is read again; changed settings \
                          need a restart. If all engines connect to the ingestor, you can start it \
-                         without the pool's settings"
+                         with `--allow events=NETWORK` in the place of the pool's settings"
                     .to_owned(),
             }]),
         }

@@ -1,8 +1,7 @@
-//! Warns at startup if the configuration gives inference clients or engines more access than inference
-//! needs.
+//! Warns at startup if the configuration gives callers or engines more access than the operator may
+//! expect.
 //!
-//! These are no findings, because each is harmless on a trusted network. Released configurations
-//! rely on them, so they cannot be closed by default.
+//! These are no findings, because an operator has chosen each of them.
 
 use common_server::access::is_loopback;
 use services_config::{Config, Role};
@@ -10,44 +9,32 @@ use services_config::{Config, Role};
 const OPEN_ADMINISTRATION: &str = "gateway.administration lets every client change the engines: \
      remove it, and give the operators' API keys in gateway.keys administration=true";
 
-const OPEN_SAMPLE: &str = "any client can read the sample of block keys, and test whether a prompt \
-     is cached: set gateway.keys, and give the peers' API keys peer=NAME";
-
-const CONNECTING_FIELDS: &str = "any API key can make an engine connect to another host, with a \
-     field such as kv_transfer_params: set epp.refuse_connecting_fields";
-
 const PEER_KEY_AT_FALLBACK: &str = "when Envoy falls back from a peer, a local engine receives the \
      API key in that peer's key_file: use `kvatlas gateway` if the engines must not see it";
 
+const UNUSED_API_LIST: &str = "access.networks.api (--allow api) has no effect, because \
+     access.clients or access.private decides who may call the APIs";
+
 pub(super) fn warnings(config: &Config, role: Role) -> Vec<&'static str> {
-    match role {
+    let of_role = match role {
         Role::Gateway => of_gateway(config),
-        Role::Epp | Role::Standalone => Vec::from_iter(of_picker(config)),
-        Role::Ingestor | Role::Store | Role::Scorer => Vec::new(),
-    }
+        Role::Epp | Role::Standalone => of_picker(config),
+        Role::Ingestor | Role::Store | Role::Scorer => None,
+    };
+    of_role.into_iter().chain(of_api_list(config)).collect()
 }
 
-fn of_gateway(config: &Config) -> Vec<&'static str> {
-    if is_loopback(config.gateway.http.host()) {
-        return Vec::new();
-    }
+/// sgl-router's port uses the list in any case.
+fn of_api_list(config: &Config) -> Option<&'static str> {
+    let access = &config.access;
+    let is_replaced = access.clients.is_some() || access.is_private();
+    let is_unused = is_replaced && config.scorer.sgl_router.listen.is_none();
+    (is_unused && access.networks.api.is_some()).then_some(UNUSED_API_LIST)
+}
 
-    let epp = &config.epp;
-    let has_keys = config.gateway.keys.is_some();
-    let is_multi_cluster = epp.region.is_some() || !epp.peers.is_empty();
-    let distrusts_clients = has_keys && !epp.trust_clients;
-
-    let mut warnings = Vec::new();
-    if config.gateway.administration {
-        warnings.push(OPEN_ADMINISTRATION);
-    }
-    if is_multi_cluster && !has_keys {
-        warnings.push(OPEN_SAMPLE);
-    }
-    if distrusts_clients && !epp.refuse_connecting_fields {
-        warnings.push(CONNECTING_FIELDS);
-    }
-    warnings
+fn of_gateway(config: &Config) -> Option<&'static str> {
+    let gateway = &config.gateway;
+    (gateway.administration && !is_loopback(gateway.http.host())).then_some(OPEN_ADMINISTRATION)
 }
 
 /// Envoy sends the same headers to every fallback.
@@ -64,23 +51,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_warns_of_each_exposure_until_it_is_closed() {
+    fn gateway_warns_of_administration_for_every_client() {
         let mut config = Config::default();
         assert!(warnings(&config, Role::Gateway).is_empty());
 
         config.gateway.administration = true;
-        config.epp.region = Some("eu".to_owned());
-        assert_eq!(
-            warnings(&config, Role::Gateway),
-            [OPEN_ADMINISTRATION, OPEN_SAMPLE]
-        );
+        assert_eq!(warnings(&config, Role::Gateway), [OPEN_ADMINISTRATION]);
+    }
 
-        config.gateway.administration = false;
-        config.gateway.keys = Some("keys".into());
-        assert_eq!(warnings(&config, Role::Gateway), [CONNECTING_FIELDS]);
+    #[test]
+    fn api_list_beside_a_client_list_gets_a_warning() {
+        let mut config = Config::default();
+        config.access.networks.api = Some(Vec::new());
+        assert!(warnings(&config, Role::Scorer).is_empty());
 
-        config.epp.refuse_connecting_fields = true;
-        assert!(warnings(&config, Role::Gateway).is_empty());
+        config.access.clients = Some("clients".into());
+        assert_eq!(warnings(&config, Role::Scorer), [UNUSED_API_LIST]);
     }
 
     #[test]

@@ -8,7 +8,8 @@ use axum::Router;
 use axum::http::Method;
 use axum::middleware::{from_fn_with_state, map_response};
 use common_server::access::{
-    AccountOfToken, AllowedClients, OperatorOnlyCalls, OriginCheck, Right, TokenReviewCache,
+    AccountOfToken, AllowedClients, Allowlist, ApiOrigins, OperatorOnlyCalls, OriginCheck, Right,
+    TokenReviewCache,
 };
 use common_server::config::ListenAddress;
 use common_server::failed_calls::{FailedCallCounters, count_failed_http};
@@ -16,6 +17,7 @@ use common_server::finding::with_causes;
 use common_server::http::with_json_errors;
 use common_server::listener::ListenerSettings;
 use common_server::port::{BoundPort, PortError};
+use common_server::tls::TlsSource;
 use futures::FutureExt;
 use router_discovery::TokenReviewer;
 use services_config::{Config, Role};
@@ -23,6 +25,8 @@ use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tower::Layer;
+
+use super::Process;
 
 /// The steps of a drain after the picker's HTTP port. Each admits whom that port admits.
 const DRAIN_CALLS: [&str; 2] = [
@@ -37,13 +41,21 @@ const HTTP_CONNECTIONS_MAX: usize = 5120;
 static TOKEN_REVIEWS: LazyLock<Arc<TokenReviewCache>> =
     LazyLock::new(|| TokenReviewCache::new(account_of_token()));
 
-pub(crate) async fn bind_http(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
-    bind(config, address, "http/1.1").await
+pub(crate) async fn bind_http(
+    config: &Config,
+    process: &Process,
+    address: &ListenAddress,
+) -> Result<BoundPort> {
+    bind(config, process, address, "http/1.1").await
 }
 
 /// A gateway's error names its setting, because a scorer on the same host has the same default.
-pub(crate) async fn bind_admin(config: &Config, role: Role) -> Result<BoundPort> {
-    let bound = bind_http(config, config.admin_address(role)).await;
+pub(crate) async fn bind_admin(
+    config: &Config,
+    process: &Process,
+    role: Role,
+) -> Result<BoundPort> {
+    let bound = bind_http(config, process, config.admin_address(role)).await;
     bound.map_err(|error| {
         let is_about_address =
             matches!(error.downcast_ref::<PortError>(), Some(PortError::Bind(_)));
@@ -55,34 +67,67 @@ pub(crate) async fn bind_admin(config: &Config, role: Role) -> Result<BoundPort>
     })
 }
 
-pub(crate) async fn bind_grpc(config: &Config, address: &ListenAddress) -> Result<BoundPort> {
-    bind(config, address, "h2").await
+pub(crate) async fn bind_grpc(
+    config: &Config,
+    process: &Process,
+    address: &ListenAddress,
+) -> Result<BoundPort> {
+    bind(config, process, address, "h2").await
 }
 
-/// Section `access` does not apply, because sgl-router sends no token and sets up no TLS.
-pub(crate) async fn bind_sgl_router(config: &Config) -> Result<Option<BoundPort>> {
+/// Only the caller's address counts, because sgl-router sends no token and sets up no TLS.
+pub(crate) async fn bind_sgl_router(
+    config: &Config,
+    process: &Process,
+) -> Result<Option<BoundPort>> {
     let Some(address) = &config.scorer.sgl_router.listen else {
         return Ok(None);
     };
 
-    let listener = address.bind().await.context("scorer.sgl_router.listen")?;
-    let port = BoundPort::from(listener);
+    let origins = OriginCheck::Address(process.callers.sgl_router.clone());
+    let access = AllowedClients::default().within(origins);
+    let bound = BoundPort::bind(address, &[], &TlsSource::Plaintext, access).await;
+    let port = bound.context("scorer.sgl_router.listen")?;
+
     let url = bound_url(&port)?;
-    tracing::info!(
-        url,
-        "serving sgl-router's call to any client, without TLS or tokens"
-    );
+    tracing::info!(url, "serving sgl-router's call, without TLS or tokens");
     Ok(Some(port))
 }
 
-async fn bind(config: &Config, address: &ListenAddress, protocol: &str) -> Result<BoundPort> {
+/// The port of a store node. Under `store.tls` only callers with a certificate can connect, so their
+/// addresses do not matter.
+pub(crate) async fn bind_store(config: &Config, process: &Process) -> Result<BoundPort> {
+    let tls = services_config::store_server_tls(&config.store.tls)?;
+    let access = match tls {
+        TlsSource::Plaintext => api_clients(config, process).await?,
+        _ => allowed_clients(config, Allowlist::EVERYBODY, Allowlist::EVERYBODY).await?,
+    };
+    Ok(BoundPort::bind(&config.store.listen, &["h2"], &tls, access).await?)
+}
+
+async fn bind(
+    config: &Config,
+    process: &Process,
+    address: &ListenAddress,
+    protocol: &str,
+) -> Result<BoundPort> {
     let tls = config.access.server_tls();
-    let access = allowed_clients(config).await?;
+    let access = api_clients(config, process).await?;
     Ok(BoundPort::bind(address, &[protocol], &tls, access).await?)
 }
 
-/// The clients that section `access` lists.
-pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
+async fn api_clients(config: &Config, process: &Process) -> Result<AllowedClients> {
+    let callers = process.callers.api.clone();
+    let administrators = process.callers.administration.clone();
+    allowed_clients(config, callers, administrators).await
+}
+
+/// The clients that section `access` lists, on the hosts of the two lists.
+async fn allowed_clients(
+    config: &Config,
+    callers: Allowlist,
+    administrators: Allowlist,
+) -> Result<AllowedClients> {
     let clients = match &config.access.clients {
         None => AllowedClients::default(),
         Some(file) => AllowedClients::load(file, needed_right, Arc::clone(&TOKEN_REVIEWS))
@@ -94,10 +139,12 @@ pub(crate) async fn allowed_clients(config: &Config) -> Result<AllowedClients> {
         paths: &DRAIN_CALLS,
         networks: config.epp.operator_networks.as_slice().into(),
     });
-    Ok(clients.within(OriginCheck {
+    Ok(clients.within(OriginCheck::Api(ApiOrigins {
         needed: needed_right,
         is_private: config.access.is_private(),
-    }))
+        callers,
+        administrators,
+    })))
 }
 
 /// Reviews tokens with Kubernetes. Connects at the first review.
@@ -201,12 +248,16 @@ mod tests {
         let mut config = Config::default();
         config.scorer.http = free.with_port(scorer.local_addr().unwrap().port());
 
-        let error = bind_admin(&config, Role::Gateway).await.err().unwrap();
+        let process = Process::new(&config);
+        let error = bind_admin(&config, &process, Role::Gateway)
+            .await
+            .err()
+            .unwrap();
         assert!(error.to_string().contains("gateway.admin_http"), "{error}");
 
         config.gateway.admin_http = Some(free);
-        assert!(bind_admin(&config, Role::Gateway).await.is_ok());
-        assert!(bind_admin(&config, Role::Scorer).await.is_err());
+        assert!(bind_admin(&config, &process, Role::Gateway).await.is_ok());
+        assert!(bind_admin(&config, &process, Role::Scorer).await.is_err());
     }
 
     #[test]
