@@ -15,8 +15,7 @@ use router_openai::{Refused, RefusedKind};
 use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
 
 pub use cluster_hop::{
-    ClusterHop, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_OFF, ISOLATION_TENANT,
-    LIMITED_HEADER,
+    ClusterHop, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_TENANT, LIMITED_HEADER,
 };
 pub(crate) use routed::host_of;
 pub use routed::{

@@ -52,9 +52,8 @@ mod updates;
 
 pub use admit::QueuedModel;
 pub use decide::{
-    ClusterHop, Decide, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_OFF, ISOLATION_TENANT,
-    KvTransferPlan, LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed,
-    SOURCE_HEADER,
+    ClusterHop, Decide, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_TENANT, KvTransferPlan,
+    LIMITED_HEADER, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;

@@ -3,6 +3,7 @@
 
 pub(crate) mod api_keys;
 pub(crate) mod body;
+mod claims;
 pub(crate) mod key_line;
 pub(crate) mod loops;
 pub(crate) mod path;

@@ -1,9 +1,9 @@
 //! The HTTP proxy in front of engines.
 //!
 //! ```text
-//!  client ─▶ server ─▶ admit ─▶ subset ─▶ Decide ─▶ send ─▶ engine
-//!                        └─▶ own_answers                      │
-//!  client ◀──────────────────────┴─────── respond ◀───────────┘
+//!  client ─▶ server ─▶ admit ─▶ tenants ─▶ subset ─▶ Decide ─▶ send ─▶ engine
+//!                        └─▶ own_answers                                 │
+//!  client ◀──────────────────────┴─────── respond ◀──────────────────────┘
 //! ```
 //! `gateway` runs these steps. One task handles a request from its first byte to its last, and also
 //! drives the engine's connection. When either side closes, the other is closed at once, and no chunk
@@ -23,6 +23,7 @@ mod server;
 mod settings;
 mod socket;
 mod subset;
+mod tenants;
 mod wakes;
 
 pub use access_log::GatewayStats;

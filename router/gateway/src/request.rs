@@ -37,6 +37,8 @@ pub(crate) struct EngineRequest {
     pub(crate) clusters: AllowedClusters,
     /// The models that its key allows, as peers are told. `None`: all.
     pub(crate) models: Option<String>,
+    /// The value of `ISOLATION_HEADER` for peers. `None` if this one has not isolated the request.
+    pub(crate) isolation: Option<&'static str>,
     /// A refusal of this request may have all engines list their models.
     pub(crate) may_list_models: bool,
     /// Set if it has waited for its model to start, before its decision.
@@ -82,6 +84,7 @@ impl EngineRequest {
             client: None,
             clusters: AllowedClusters::default(),
             models: None,
+            isolation: None,
             may_list_models: true,
             awaited_model_since: None,
             early_head,

@@ -21,6 +21,9 @@ pub struct GatewaySettings {
     /// A file with the clients' [API keys](../guides/deploy/multi-tenancy.md), one per line. If
     /// unset, clients need no API key. Reloaded on change.
     pub keys: Option<PathBuf>,
+    /// Give each `tenant` of the API keys [its own prefix cache and stored
+    /// objects](api/gateway.md#tenant-isolation). `false` lets tenants share both.
+    pub tenant_isolation: bool,
     /// A file with the API key that engines require. If neither this nor `gateway.keys` is set, the
     /// client's API key is forwarded. Reloaded on change.
     pub engine_key: Option<PathBuf>,
@@ -61,6 +64,9 @@ pub struct GatewaySettings {
     /// `epp.serve.decision_timeout`.
     #[serde(skip)]
     pub decision_timeout: Duration,
+    /// `epp.trust_clients`.
+    #[serde(skip)]
+    pub trusts_clients: bool,
     /// `cluster`.
     #[serde(skip)]
     pub cluster: String,
@@ -83,6 +89,7 @@ impl Default for GatewaySettings {
             admin_http: None,
             certificates: None,
             keys: None,
+            tenant_isolation: true,
             engine_key: None,
             engine_admin_key: None,
             path_prefix: String::new(),
@@ -95,6 +102,7 @@ impl Default for GatewaySettings {
             connect_timeout: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(30 * 60),
             decision_timeout: router_decision::ServeSettings::default().decision_timeout,
+            trusts_clients: false,
             cluster: String::new(),
             keep_alive_interval: Duration::from_secs(15),
             drain_delay: Duration::from_secs(5),

@@ -19,9 +19,9 @@ pub const LIMITED_HEADER: &str = "x-kvatlas-limited";
 /// How the cluster where a request entered has kept it apart from other tenants.
 pub const ISOLATION_HEADER: &str = "x-kvatlas-isolation";
 
-/// The value of [`ISOLATION_HEADER`] for a request whose salt and ids are as its client sent them. The peer must
-/// not believe these, although the request has a peer's key.
-pub const ISOLATION_OFF: &str = "off";
+/// The value of [`ISOLATION_HEADER`] for a request whose salt and ids are as its client sent them. It replaces
+/// any value of the client, which the peer would believe because of the key.
+const ISOLATION_OFF: &str = "off";
 
 /// The values for a request that has been isolated, with and without a tenant's salt.
 pub const ISOLATION_TENANT: &str = "tenant";

@@ -12,8 +12,8 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
 use router_openai::{
-    ChunkProgressSignal, Joiner, ModelNameRestorer, Refused, RefusedKind, ResponseFault,
-    ResponseTap,
+    ChunkProgressSignal, Joiner, ModelNameRestorer, ObjectIdSuffixer, Refused, RefusedKind,
+    ResponseFault, ResponseTap,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
@@ -55,6 +55,8 @@ pub(crate) struct ProxiedBody {
     model_name: Option<ModelNameRestorer>,
     /// `None` where no id of a stored object is expected.
     id_tap: Option<ObjectIdScanner>,
+    /// `None` where the client gets the engine's own ids.
+    suffixer: Option<Box<ObjectIdSuffixer>>,
     silence: ResponseSilenceTimer,
     /// Why the response has failed, and when it is cut. The cut tells clients that ignore error events.
     cut: Option<(EngineError, Pin<Box<Sleep>>)>,
@@ -67,6 +69,7 @@ impl ProxiedBody {
         answer: EngineAnswer,
         routed: Routed,
         id_tap: Option<ObjectIdScanner>,
+        suffixer: Option<Box<ObjectIdSuffixer>>,
         mut line: AccessLine,
         permit: OwnedSemaphorePermit,
         settings: &GatewaySettings,
@@ -90,7 +93,9 @@ impl ProxiedBody {
             .filter(|_| head.status.is_success())
             .and_then(|half| Joiner::for_response(half, header))
             .map(Box::new);
-        if model_name.is_some() || joiner.is_some() {
+        let suffixer =
+            suffixer.filter(|_| head.status.is_success() && ObjectIdSuffixer::reads(header));
+        if model_name.is_some() || joiner.is_some() || suffixer.is_some() {
             head.headers.remove(CONTENT_LENGTH);
         }
 
@@ -100,6 +105,7 @@ impl ProxiedBody {
             model_name,
             silence: ResponseSilenceTimer::new(settings, answer.sent_at),
             id_tap,
+            suffixer,
             incoming,
             connection: Some(answer.connection),
             opening: answer.opening,
@@ -220,6 +226,9 @@ impl ProxiedBody {
             }
         }
 
+        if let Some(suffixer) = &mut self.suffixer {
+            data = suffixer.rewrite(data);
+        }
         if let Some(name) = &mut self.model_name {
             data = name.restore(&data, false);
         }
@@ -334,6 +343,7 @@ impl Body for ResponseBody {
             Self::Engine(body, _)
                 if body.model_name.is_some()
                     || body.joiner.is_some()
+                    || body.suffixer.is_some()
                     || !body.opening.is_empty() =>
             {
                 SizeHint::default()

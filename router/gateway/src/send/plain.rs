@@ -14,7 +14,7 @@ use common_engine::EngineKind;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Request};
 use http_body_util::Full;
-use router_decision::{RequestEvent, needs_prefill};
+use router_decision::{ISOLATION_HEADER, RequestEvent, needs_prefill};
 use router_monitor::Engine;
 use router_openai::{ApiPath, ChunkProgressSignal, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
@@ -268,6 +268,9 @@ impl RetryingRequestSender<'_> {
             added.push((FALLBACK_HEADER, has_fallback.to_string()));
             if let Some(models) = &self.request.models {
                 added.push((MODELS_HEADER, self.with_target(models)));
+            }
+            if let Some(isolation) = self.request.isolation {
+                added.push((ISOLATION_HEADER, isolation.to_owned()));
             }
             self.gateway.address_to(peer, added, request.headers_mut());
         } else if engine.is_gateway() {

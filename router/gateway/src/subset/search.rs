@@ -12,8 +12,8 @@ use std::time::Duration;
 use common_engine::EngineApiKey;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http::{HeaderValue, StatusCode};
-use router_decision::{RequestEvent, Routed};
+use http::{HeaderName, HeaderValue, StatusCode};
+use router_decision::{ISOLATION_HEADER, ISOLATION_NO_TENANT, RequestEvent, Routed};
 use router_monitor::{AllowedClusters, Engine, EngineId};
 use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -276,6 +276,10 @@ impl Gateway {
         };
         if let Some(via) = &query.via {
             client = client.with_header(VIA_HEADER, via.clone());
+        }
+        if engine.peer().is_some() && self.isolates_tenants() {
+            let name = HeaderName::from_static(ISOLATION_HEADER);
+            client = client.with_header(name, HeaderValue::from_static(ISOLATION_NO_TENANT));
         }
         let limit = match engine.peer() {
             Some(_) => PEER_SEARCH_TIMEOUT,

@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::guard::keys;
+use crate::tenants::{ANN, KEYS};
 use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, until};
 
 const BODY: &str = r#"{"prompt": "Hello", "model": "q", "stream": true}"#;
@@ -261,10 +263,36 @@ async fn kv_transfer_is_never_sent_twice() {
 }
 
 #[tokio::test]
+async fn tenant_salt_reaches_both_engines_of_a_kv_transfer() {
+    for kind in [Vllm, Sglang] {
+        let settings = PickerSettings {
+            transfers_kv: true,
+            always_prefill: true,
+            ..PickerSettings::default()
+        };
+        let mut apart = Apart::with(kind, [1, 1], settings, keys(KEYS)).await;
+        let _client = apart.gateway.send("POST /v1/completions", ANN, BODY).await;
+
+        let mut first = apart.prefill.next().await;
+        first.answer(200, CLOSE, HANDED).await;
+        let second = apart.decode.next().await;
+
+        assert!(body(&first)["cache_salt"].is_string(), "{}", first.body);
+        assert_eq!(body(&second)["cache_salt"], body(&first)["cache_salt"]);
+    }
+}
+
+#[tokio::test]
 async fn clients_own_kv_transfer_is_neither_replaced_nor_retried() {
     let own = r#"{"prompt": "Hello", "kv_transfer_params": {"do_remote_prefill": true}}"#;
     let own = own.replacen('{', r#"{"model": "q", "#, 1);
-    let mut apart = Apart::start(Vllm, 1, 2).await;
+    let settings = PickerSettings {
+        transfers_kv: true,
+        prefill_threshold: 1,
+        trust_clients: true,
+        ..PickerSettings::default()
+    };
+    let mut apart = Apart::with(Vllm, [1, 2], settings, Keys::default()).await;
     let mut client = apart.gateway.send("POST /v1/completions", "", &own).await;
     let mut asked = apart.decode.next().await;
     assert_eq!(asked.body, own);

@@ -1,19 +1,32 @@
 //! What clients may reach and say, and what browsers and jobs need.
 
+use std::path::PathBuf;
+
 use router_decision::PickerSettings;
 use router_gateway::{GatewaySettings, Keys};
 
 use crate::fleet::{Site, eventually};
 use crate::good;
+use crate::peers::file;
 use crate::world::{ReceivedRequest, TestEngine, TestGateway};
 
 pub(crate) fn keys(lines: &str) -> Keys {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), lines).unwrap();
-    Keys::read(Some(file.path().to_owned()), None).unwrap()
+    Keys::read(Some(lasting_file(lines)), None).unwrap()
 }
 
-fn status(answer: &str) -> &str {
+/// Is deleted when the test's runtime ends. A gateway reloads its files for as long as it runs.
+pub(crate) fn lasting_file(text: &str) -> PathBuf {
+    let file = file(text);
+    let path = file.path().to_owned();
+
+    tokio::spawn(async move {
+        let _file = file;
+        std::future::pending::<()>().await;
+    });
+    path
+}
+
+pub(crate) fn status(answer: &str) -> &str {
     &answer[9..12]
 }
 
@@ -22,27 +35,46 @@ fn last_head(engine: &TestEngine) -> String {
 }
 
 #[tokio::test]
-async fn engines_get_no_header_that_steers_them() {
+async fn control_headers_count_only_for_a_trusted_client_without_attributes() {
     let engine = TestEngine::start("q", good).await;
-    let gateway = TestGateway::deciding(&[engine.address], keys("plain\nnamed name=ann")).await;
     let steering = "x-prefiller-host-port: 192.0.2.1:1\r\nx-override-bootstrap-host: 192.0.2.1\r\n\
                     x-llm-d-inference-objective: 192.0.2.1\r\nx-vllm-priority: -5\r\n\
                     x-llm-d-model-name-rewrite: other\r\n";
 
-    for (key, is_believed) in [("plain", true), ("named", false)] {
-        let headers = format!("x-api-key: {key}\r\n{steering}");
+    for (lines, trusts_clients, is_believed) in [
+        (None, false, false),
+        (Some("sk-1"), false, false),
+        (Some("sk-1 name=ann"), true, false),
+        (Some("sk-1"), true, true),
+        (None, true, true),
+    ] {
+        let clients = lines.map_or_else(Keys::default, keys);
+        let settings = GatewaySettings {
+            trusts_clients,
+            ..GatewaySettings::default()
+        };
+        let gateway =
+            TestGateway::among(None, &[engine.address], Vec::new(), clients, settings).await;
+
+        let headers = format!("x-api-key: sk-1\r\n{steering}");
         gateway
             .ask("POST /v1/completions", &headers, r#"{"model":"q"}"#)
             .await;
 
         let (head, body) = engine.asked.lock().unwrap().pop().unwrap();
         assert!(!head.contains("192.0.2.1"), "{head}");
-        assert_eq!(head.contains("x-vllm-priority"), is_believed);
-        assert_eq!(body.contains("other"), is_believed);
+        assert_eq!(head.contains("x-vllm-priority"), is_believed, "{lines:?}");
+        assert_eq!(body.contains("other"), is_believed, "{lines:?}");
     }
+}
+
+#[tokio::test]
+async fn upgrade_to_http2_does_not_reach_an_engine() {
+    let engine = TestEngine::start("q", good).await;
+    let gateway = TestGateway::without_scorer(&[engine.address]).await;
 
     for protocol in ["h2c", "websocket, H2C", "HTTP/2.0"] {
-        let headers = format!("x-api-key: plain\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n");
+        let headers = format!("connection: upgrade\r\nupgrade: {protocol}\r\n");
         gateway.ask("GET /v1/realtime", &headers, "").await;
         assert!(!last_head(&engine).contains("upgrade"), "{protocol}");
     }
@@ -196,11 +228,11 @@ async fn gateway_responses_allow_the_cors_origins_that_engines_allow() {
     }
 
     let engine = TestEngine::start("", allows_one).await;
-    let gateway = TestGateway::with(&[engine.address], keys("key"), Default::default()).await;
+    let gateway = TestGateway::with(&[engine.address], keys("sk-key"), Default::default()).await;
 
     for (line, key) in [
-        ("GET /v1/models", "key"),
-        ("POST /sleep", "key"),
+        ("GET /v1/models", "sk-key"),
+        ("POST /sleep", "sk-key"),
         ("POST /v1/completions", "wrong"),
     ] {
         for (origin, is_allowed) in [

@@ -20,6 +20,7 @@ mod peers;
 mod retries;
 mod revoked;
 mod stored;
+mod tenants;
 mod world;
 
 use std::time::Duration;

@@ -21,6 +21,8 @@ const SEQUENCES: usize = 32;
 const FLOOD: usize = 3 * ENGINES * SEQUENCES;
 
 const TENANT_HEADER: &str = "x-llm-d-inference-fairness-id";
+/// The tenants are named by [`TENANT_HEADER`].
+const TRUST: &str = "epp.trust_clients=true";
 const QUEUE: &str = "epp.flow_control.enabled=true";
 const LIMIT: &str = "epp.flow_control.tenant_requests=16";
 
@@ -41,8 +43,14 @@ pub(crate) async fn run(programs: &Programs) -> Result<Vec<Report>> {
         });
         let engines = fleet.await?;
         let (addresses, scorer) = (engines.addresses(), Some(index.address(Port::Grpc)));
-        let gateway =
-            start_gateway(&programs.kvatlas, &addresses, scorer.as_slice(), settings).await?;
+        let with_trust = [settings, &[TRUST]].concat();
+        let gateway = start_gateway(
+            &programs.kvatlas,
+            &addresses,
+            scorer.as_slice(),
+            &with_trust,
+        )
+        .await?;
         let steady = || {
             mean_seconds(
                 gateway.address(Port::Listen),
