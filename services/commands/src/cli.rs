@@ -132,7 +132,7 @@ pub enum Command {
     #[command(
         after_help = "KVAtlas finds the KV event sockets of SGLang and of vLLM 0.31 or later:\n  \
         kvatlas standalone --endpoint ENGINE_IP:8000\n\
-        Alternatively, an engine can publish its KV events to port 5557:\n  \
+        With that flag or --allow events=ENGINE_IP, it can also publish to port 5557:\n  \
         vllm serve M --kv-events-config '{\"enable_kv_cache_events\":true,\n    \
         \"publisher\":\"zmq\",\"endpoint\":\"tcp://THIS_HOST:5557\",\n    \
         \"topic\":\"kv@ENGINE_IP:8000@M\"}'\n\

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use simulator::engine::CacheEvent;
 use simulator::{EngineSim, Faults, SimConfig};
 
-use crate::gateway::command::world::{HOST, MODEL};
+use crate::gateway::command::world::MODEL;
 use crate::gateway::{
     Client, TOKENIZER, caught_up, post, start_discoverable_engines, start_gateway,
 };
@@ -121,7 +121,11 @@ impl WarmFleet {
 
     /// The reusable tokens of a chat, by engine.
     pub(super) async fn score(&self, chat: &Value) -> Result<HashMap<String, u64>> {
-        let query = post(HOST, "/v1/score", &json!({"model": MODEL, "chat": chat}));
+        let query = post(
+            "localhost",
+            "/v1/score",
+            &json!({"model": MODEL, "chat": chat}),
+        );
         let answer = Client::once(self.gateways[0].address(Port::Http), query)
             .await?
             .json()?;

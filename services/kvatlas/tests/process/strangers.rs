@@ -8,7 +8,7 @@ use std::path::Path;
 
 use loadtest_testbed::blocking::{RunningKvatlas, block_on, free_address, free_port, wait_for};
 use loadtest_testbed::{Port, Role, bootstrap, raft_store};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::gateway::engine;
 use crate::programs::{curl, parsed, prepare, run, start, testbed};
@@ -104,22 +104,25 @@ fn assert_methods_are_closed(address: impl std::fmt::Display + Copy) {
     }
 }
 
-/// The fix of the finding that names the stranger.
+/// The advice of the finding that names the stranger.
 fn advice(process: &RunningKvatlas) -> String {
     wait_for("a finding", || {
         let findings = parsed(&run(&["doctor", "--json", "--http", &process.http()]));
         let mut findings = findings.as_array()?.iter();
         let refused = findings.find(|finding| finding["kind"] == "caller_refused")?;
-        Some(refused["fix"].as_str()?.to_owned())
+        Some(refused["advice"].as_str()?.to_owned())
     })
 }
 
 #[test]
 fn stranger_gets_only_probes_and_metrics_from_a_single_process() {
     let sgl_router = free_address();
-    let listen = format!("--set=scorer.sgl_router.listen={sgl_router}");
-    let flags = ["--endpoint", &engine(), "--secure-serving=false", &listen];
-    let server = prepare(Role::StandaloneWithPicker, &flags);
+    let flags = ["--endpoint", &engine(), "--secure-serving=false"];
+    let mut server = prepare(Role::StandaloneWithPicker, &flags);
+    server.set(json!({
+        "models": [{"name": "m", "server": "sglang", "profile": "engine"}],
+        "scorer": {"sgl_router": {"model": "m", "listen": sgl_router}},
+    }));
     let api = server.address(Port::Grpc);
     let ext_proc = server.address(Port::ExtProc);
     let process = RunningKvatlas::start(server);

@@ -9,7 +9,8 @@ use super::pooled::PooledEngine;
 
 pub(crate) const START_WITH_EVENTS: &str = "start engines with --kv-events-config, enable_kv_cache_events \
     true, publisher zmq, endpoint and replay_endpoint tcp://*:PORT, and name them with --endpoint \
-    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL";
+    (vLLM from 0.31 on, SGLang); or with endpoint tcp://THIS_HOST:5557, topic kv@IP:PORT@MODEL, \
+    and --endpoint or --allow events=IP";
 
 #[derive(Debug)]
 pub(super) enum MissingEventsCause {

@@ -27,7 +27,7 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
         Clusters::served_by(paris.address, question).await.unwrap()
     };
     let read = async |path: &str| -> Value {
-        let answer = Client::once(paris.gateway.address(Port::Http), get(HOST, path)).await;
+        let answer = Client::once(paris.gateway.address(Port::Http), get("localhost", path)).await;
         answer.unwrap().json().unwrap()
     };
 
@@ -44,7 +44,7 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
         let question = json!({"model": "Qwen3-32B", "tokens": tokens});
         let answer = Client::once(
             paris.gateway.address(Port::Http),
-            post(HOST, "/v1/score", &question),
+            post("localhost", "/v1/score", &question),
         )
         .await?;
         Ok(answer.json()?["peers"].get(0).cloned())
