@@ -11,6 +11,7 @@ mod connection;
 mod permits;
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::access::Allowlist;
 use crate::tls::{Acceptor, ReloadingServerCertificate};
 use backlog::AcceptBacklog;
 use connection::ConnectionDeadlines;
@@ -66,7 +66,7 @@ pub struct Listener {
     /// The acceptor after each reload of the certificate. Connections do not wait for a reload.
     reloads: BoxStream<'static, Acceptor>,
     permits: Arc<ConnectionPermits>,
-    allowlist: Allowlist,
+    is_known: Box<dyn Fn(IpAddr) -> bool + Send>,
     strangers_permits: Arc<ConnectionPermits>,
     settings: ListenerSettings,
     stop: CancellationToken,
@@ -82,7 +82,7 @@ impl Listener {
             acceptor: None,
             reloads: stream::pending().boxed(),
             permits: ConnectionPermits::new(settings.connections_max),
-            allowlist: Allowlist::EVERYBODY,
+            is_known: Box::new(|_| true),
             strangers_permits: ConnectionPermits::new(STRANGERS_CONNECTIONS_MAX),
             settings,
             stop,
@@ -109,10 +109,11 @@ impl Listener {
     }
 
     /// In [`Self::grpc`], other hosts share a small limit of their own, so that they cannot take the
-    /// connections of those on the list. Their calls are for the server to refuse.
+    /// connections of known hosts. Their calls are for the server to refuse.
     #[must_use]
-    pub fn with_allowlist(self, allowlist: Allowlist) -> Self {
-        Self { allowlist, ..self }
+    pub fn with_known_hosts(self, is_known: impl Fn(IpAddr) -> bool + Send + 'static) -> Self {
+        let is_known = Box::new(is_known);
+        Self { is_known, ..self }
     }
 
     /// Connections for tonic's `serve_with_incoming`. When all permits are taken and no connection
@@ -181,7 +182,7 @@ impl Listener {
 
     fn permits_for(&self, tcp: &TcpStream) -> &Arc<ConnectionPermits> {
         match tcp.peer_addr() {
-            Ok(caller) if !self.allowlist.admits(caller.ip()) => &self.strangers_permits,
+            Ok(caller) if !(self.is_known)(caller.ip()) => &self.strangers_permits,
             _ => &self.permits,
         }
     }

@@ -82,9 +82,10 @@ impl BoundPort {
     /// Accepts connections until `stop`.
     #[must_use]
     pub fn listen(self, settings: ListenerSettings, stop: CancellationToken) -> Listener {
+        let allowlist = self.access.allowlist();
         Listener::new(self.tcp, settings, stop)
             .with_certificates(self.certificates)
-            .with_allowlist(self.access.allowlist())
+            .with_known_hosts(move |host| allowlist.admits(host))
     }
 }
 

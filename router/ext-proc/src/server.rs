@@ -110,9 +110,10 @@ pub fn serve(
             let certificates =
                 ReloadingServerCertificate::load(&tls, &["h2"], settings.cert_reload_interval)
                     .await?;
+            let callers = listeners.callers.clone();
             let incoming = Listener::new(listener, connections, closing.clone())
                 .with_certificates(certificates)
-                .with_allowlist(listeners.callers.clone())
+                .with_known_hosts(move |host| callers.admits(host))
                 .grpc(settings.drain_timeout + CLOSE_GRACE);
 
             let context = SharedStreamResources::new(

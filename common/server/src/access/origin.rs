@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Method, Request};
+use axum::http::{HeaderMap, Method, Request, Version};
 
 use super::{Allowlist, Denied, NeededRight, Right, Stranger};
 use crate::listener::ConnectionPeerIdentity;
@@ -97,17 +97,24 @@ impl ApiOrigins {
             return Ok(());
         }
 
-        let allowlist = match (self.needed)(request.method(), request.uri().path()) {
-            Some(Right::Administer) => &self.administrators,
-            _ => &self.callers,
-        };
+        let needed = (self.needed)(request.method(), request.uri().path());
+        let administers = needed == Some(Right::Administer);
 
-        // Many systems give their own name a loopback address. The settings know that name.
-        if comes_over_loopback(remote_address(request))
-            && requested_host(request).is_some_and(|host| self.callers.has_name(host.host()))
-        {
-            return Ok(());
+        if comes_over_loopback(remote_address(request)) {
+            // No web page can speak gRPC, whose clients may send a list of addresses as the authority.
+            let is_grpc = request.version() == Version::HTTP_2;
+            // Many systems give their own name a loopback address.
+            let is_listed = |host: Authority| self.callers.has_name(host.host());
+            if (is_grpc && !administers) || requested_host(request).is_some_and(is_listed) {
+                return Ok(());
+            }
         }
+
+        let allowlist = if administers {
+            &self.administrators
+        } else {
+            &self.callers
+        };
         check_address(allowlist, request)
     }
 
@@ -291,6 +298,25 @@ mod tests {
         let mut of_member = request("10.0.1.9", "DELETE /", "", "");
         of_member.extensions_mut().insert(StoreMemberMarker);
         assert_eq!(verdict(&check, &of_member), "");
+    }
+
+    #[tokio::test]
+    async fn grpc_client_on_this_machine_may_ask_under_any_authority() {
+        let check = OriginCheck::Api(ApiOrigins {
+            callers: Allowlist::new(Scope::Api, Vec::new()),
+            administrators: Allowlist::new(Scope::Administration, Vec::new()),
+            ..open_origins()
+        });
+
+        for (peer, line, expected) in [
+            ("127.0.0.1", "POST http://scorers/Score", ""),
+            ("127.0.0.1", "DELETE http://scorers/Remove", "stranger"),
+            ("127.0.0.6", "POST http://scorers/Score", "stranger"),
+        ] {
+            let mut call = request(peer, line, "", "");
+            *call.version_mut() = Version::HTTP_2;
+            assert_eq!(verdict(&check, &call), expected, "{peer} {line}");
+        }
     }
 
     #[tokio::test]
