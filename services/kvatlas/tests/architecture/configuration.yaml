@@ -9,6 +9,11 @@ telemetry:
     sample_ratio: 1.0
 access:
   private: null
+  networks:
+    api: null
+    ext_proc: null
+    events: null
+    gateway: null
   certificate: null
   key: null
   ca: null
@@ -252,6 +257,7 @@ gateway:
   admin_http: null
   certificates: null
   keys: null
+  tenant_isolation: true
   engine_key: null
   engine_admin_key: null
   path_prefix: ''

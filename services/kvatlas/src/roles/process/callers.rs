@@ -233,7 +233,8 @@ mod tests {
             ),
             ("gateway.keys=k", "gateway key_sample"),
             (
-                "access.clients=c; scorer.sgl_router.listen=':1'",
+                "access.clients=c; scorer.sgl_router={model: m, listen: ':1'}; \
+                 models=[{name: m, server: sglang, profile: engine}]",
                 "api administration gateway",
             ),
             ("access.private=false", ALL),
