@@ -49,8 +49,10 @@ async fn strangers_connections_leave_a_known_host_its_own() {
         let client = socket.connect(address).await.unwrap();
 
         let accepted = timeout(Duration::from_secs(20), incoming.next()).await;
-        let accepted = accepted.expect("a free permit").unwrap().unwrap();
-        assert_eq!(accepted.client().address().unwrap().ip(), host);
-        open.push((client, accepted));
+        open.push((client, accepted.expect("a free permit").unwrap().unwrap()));
+    }
+
+    for (client, accepted) in open {
+        assert_eq!(accepted.client().address(), client.local_addr().ok());
     }
 }
