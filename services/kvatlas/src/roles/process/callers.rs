@@ -248,6 +248,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn private_process_binds_events_to_loopback_unless_configured() {
+        let bound = |settings: &str| config(settings).ingest.bind.remove(0).address;
+
+        assert_eq!(bound(""), "tcp://*:5557");
+        assert_eq!(bound("access.private=true"), "tcp://127.0.0.1:5557");
+        for opening in [
+            "ingest.bind=[{address: 'tcp://*:5557'}]",
+            "access.networks.events=[10.0.0.9]",
+        ] {
+            let settings = format!("access.private=true; {opening}");
+            assert_eq!(bound(&settings), "tcp://*:5557", "{opening}");
+        }
+    }
+
     #[tokio::test]
     async fn allow_flag_adds_to_the_configured_list() {
         let args = ConfigArgs {
