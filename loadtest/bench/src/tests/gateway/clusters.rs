@@ -65,7 +65,7 @@ async fn request_follows_its_prefix_to_a_peer_cluster_if_allowed_and_reachable()
     assert_ne!(ask("in-eu", 2).await, 2);
 
     let decision = eventually("the decision", async || {
-        let found = read("/v1/decisions?request_id=anywhere-1").await;
+        let found = read("/v1/decisions?request_id=sk-anywhere-1").await;
         Ok(found["decisions"].get(0).cloned())
     });
     let choice = &decision.await.unwrap()["endpoints"][0];
