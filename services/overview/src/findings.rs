@@ -165,8 +165,18 @@ pub fn examine(evidence: &ClusterDiagnosticSnapshot) -> Vec<Finding> {
     let missing = evidence.coverage.findings();
     found.extend(missing.filter(|finding| !down.contains(&finding.subject)));
 
+    drop_symptoms_of_no_ingestor(&mut found);
     put_causes_first(&mut found);
     found
+}
+
+/// Without an ingestor every engine is unheard or late, and the advice for a single one would mislead.
+fn drop_symptoms_of_no_ingestor(found: &mut Vec<Finding>) {
+    use FindingKind::{EngineUnheard, EventsLate, NoIngestor};
+
+    if found.iter().any(|finding| finding.kind == NoIngestor) {
+        found.retain(|finding| !matches!(finding.kind, EngineUnheard | EventsLate));
+    }
 }
 
 /// What is wrong with one scorer's replicas and models.
@@ -313,6 +323,38 @@ mod tests {
 
         let kinds = Vec::from_iter(found.iter().map(|finding| finding.kind));
         assert_eq!(kinds, [FindingKind::IndexFull, FindingKind::NotReady]);
+    }
+
+    #[test]
+    fn missing_ingestor_is_reported_without_its_unheard_and_late_engines() {
+        use FindingKind::{EngineUnheard, EventsLate, NoIngestor, NotReady};
+
+        let engine = |address: &str, behind| EndpointInfo {
+            address: address.to_owned(),
+            incarnation: 1,
+            unheard_ms: 10_000,
+            behind,
+            ..EndpointInfo::default()
+        };
+        let kinds_beside = |kind| {
+            let engines = vec![engine("10.0.0.1:80", true), engine("10.0.0.2:80", false)];
+            let of_process = not_ready(UnmetReadinessCondition {
+                name: String::new(),
+                reason: String::new(),
+            });
+            let found = examine(&ClusterDiagnosticSnapshot {
+                index: Some((engines, StatsResponse::default())),
+                of_processes: vec![Finding { kind, ..of_process }],
+                ..ClusterDiagnosticSnapshot::default()
+            });
+            Vec::from_iter(found.iter().map(|finding| finding.kind))
+        };
+
+        assert_eq!(kinds_beside(NoIngestor), [NoIngestor]);
+        assert_eq!(
+            kinds_beside(NotReady),
+            [EventsLate, EngineUnheard, NotReady]
+        );
     }
 
     #[test]
