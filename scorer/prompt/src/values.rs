@@ -36,10 +36,11 @@ pub(crate) fn from_json(json: Json, engine: Engine) -> Value {
     }
 }
 
-/// From 0.5.17 on, SGLang's parser rounds an integer beyond 64 bits to a float. Older versions do that
+/// From 0.5.17 to 1.0.1, SGLang's parser rounds an integer beyond 64 bits to a float. Older versions do that
 /// only in a tool call's arguments, which is not reproduced.
 fn from_wrapped_number(number: &str, engine: Engine) -> Value {
-    let is_rounded = matches!(engine, Engine::Sglang(_)) && engine.since(0, 5, 17);
+    let is_rounded =
+        matches!(engine, Engine::Sglang(_)) && engine.since(0, 5, 17) && !engine.since(1, 0, 2);
     if is_rounded || !is_integer(number) {
         return Value::from(number.parse().unwrap_or(f64::NAN));
     }

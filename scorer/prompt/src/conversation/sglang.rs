@@ -31,7 +31,12 @@ pub(super) fn conversation(
         .into_iter()
         .map(|message| turn(message, rules))
         .collect();
-    let ending = ending(&mut turns, parts.continue_final_message, engine);
+    let has_prefix = parts.sglang.ends_with_prefix && engine.since(1, 0, 2);
+    let ending = ending(
+        &mut turns,
+        parts.continue_final_message || has_prefix,
+        engine,
+    );
 
     let mut tools = parts.tools.unwrap_or_default();
     match parts.tool_choice {

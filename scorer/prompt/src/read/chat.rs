@@ -46,16 +46,25 @@ pub(crate) struct SglangFields {
     /// The prompt, in place of the messages.
     pub(crate) input_ids: Option<Vec<u32>>,
     pub(crate) has_session: bool,
+    /// The last message is the assistant's, with DeepSeek's `prefix: true`.
+    pub(crate) ends_with_prefix: bool,
 }
 
 impl SglangFields {
+    /// `fields` must still have its messages.
     fn parse(fields: &mut ObjectFields<'_>) -> Self {
+        let is_prefix = |message: &Value| {
+            let role = message["role"].as_str().unwrap_or_default();
+            message["prefix"] == true && role.eq_ignore_ascii_case("assistant")
+        };
+
         let ids = fields.take("input_ids");
         Self {
             thinking: fields.take("thinking").unwrap_or_default(),
             reasoning: fields.take("reasoning").unwrap_or_default(),
             input_ids: ids.and_then(|ids| serde_json::from_value(ids).ok()),
             has_session: fields.has("session_id"),
+            ends_with_prefix: fields.last_of("messages").is_some_and(is_prefix),
         }
     }
 }
@@ -112,6 +121,7 @@ impl ChatRequest {
         let forwarded_ids = fields.forwarded_ids(limits)?;
         let common = fields.common(false)?;
         let template = parse_template(&mut fields, limits);
+        let sglang = SglangFields::parse(&mut fields);
         let messages = parse_messages(&mut fields, paths, limits)?;
         let tools = tools::definitions(&mut fields, paths, limits)?;
 
@@ -132,7 +142,7 @@ impl ChatRequest {
                     .as_ref()
                     .and_then(effort_text),
                 variables: parse_variables(&mut fields, limits)?,
-                sglang: SglangFields::parse(&mut fields),
+                sglang,
             },
             template,
             forwarded_ids,

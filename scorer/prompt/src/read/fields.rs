@@ -76,6 +76,11 @@ impl<'a> ObjectFields<'a> {
         Some(value.take())
     }
 
+    /// The last item of an array.
+    pub(super) fn last_of(&self, name: &str) -> Option<&Value> {
+        self.map.get(name)?.as_array()?.last()
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.map.get(name).is_some_and(|value| !value.is_null())
     }

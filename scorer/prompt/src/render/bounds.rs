@@ -81,14 +81,10 @@ fn indent(
 }
 
 /// `join(d='', attribute=None)`.
-fn join_filter(
-    value: &Value,
-    separator: Option<Value>,
-    attribute: Option<String>,
-    named: Kwargs,
-) -> Result<String, Error> {
-    let separator = argument(separator, &named, "d")?;
-    let attribute = argument(attribute, &named, "attribute")?;
+fn join_filter(value: &Value, args: Rest<Value>, named: Kwargs) -> Result<String, Error> {
+    let separator = python::value_argument(args.first(), &named, "d")?;
+    let attribute = args.get(1).filter(|attribute| !attribute.is_none());
+    let attribute = argument(attribute.map(Value::to_string), &named, "attribute")?;
     named.assert_all_used()?;
 
     let separator = separator.map_or(Ok(String::new()), |value| python::str_of(&value))?;

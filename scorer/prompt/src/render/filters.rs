@@ -1,10 +1,10 @@
 //! Jinja's filters and tests where minijinja's differ from Python's.
 
-use minijinja::value::{Kwargs, ValueKind};
-use minijinja::{Environment, Error, Value, filters};
+use minijinja::value::{Kwargs, Rest, ValueKind};
+use minijinja::{Environment, Error, ErrorKind, Value, filters};
 
 use super::error::invalid;
-use super::python::{self, argument};
+use super::python::{self, argument, value_argument};
 use super::syntax::operators;
 use super::{bounds, tojson};
 
@@ -92,14 +92,10 @@ fn trim(value: &Value, chars: Option<&str>, named: Kwargs) -> Result<Value, Erro
     })
 }
 
-fn default(
-    value: &Value,
-    other: Option<Value>,
-    falsy: Option<bool>,
-    named: Kwargs,
-) -> Result<Value, Error> {
-    let other = argument(other, &named, "default_value")?.unwrap_or_else(|| Value::from(""));
-    let falsy = argument(falsy, &named, "boolean")?.unwrap_or(false);
+/// `default(default_value='', boolean=False)`.
+fn default(value: &Value, args: Rest<Value>, named: Kwargs) -> Result<Value, Error> {
+    let other = value_argument(args.first(), &named, "default_value")?.unwrap_or_else(|| "".into());
+    let falsy = value_argument(args.get(1), &named, "boolean")?.is_some_and(|it| it.is_true());
     named.assert_all_used()?;
 
     Ok(if value.is_undefined() || (falsy && !value.is_true()) {
@@ -119,8 +115,12 @@ fn replace(value: &Value, old: &str, new: &str, count: Option<i64>) -> Result<St
 }
 
 /// The integer in a text or number; `default` for anything else.
-fn int(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
-    let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0));
+fn int(value: &Value, args: Rest<Value>, named: Kwargs) -> Result<Value, Error> {
+    // A base is not reproduced.
+    if args.len() > 1 {
+        return Err(ErrorKind::TooManyArguments.into());
+    }
+    let default = value_argument(args.first(), &named, "default")?.unwrap_or_else(|| 0.into());
     named.assert_all_used()?;
 
     Ok(match value.kind() {
@@ -144,8 +144,8 @@ fn truncated(value: f64) -> Option<Value> {
     (value.abs() < limit).then(|| Value::from(value as i64))
 }
 
-fn float(value: &Value, default: Option<Value>, named: Kwargs) -> Result<Value, Error> {
-    let default = argument(default, &named, "default")?.unwrap_or_else(|| Value::from(0.0));
+fn float(value: &Value, args: Rest<Value>, named: Kwargs) -> Result<Value, Error> {
+    let default = value_argument(args.first(), &named, "default")?.unwrap_or_else(|| 0.0.into());
     named.assert_all_used()?;
 
     Ok(match value.kind() {

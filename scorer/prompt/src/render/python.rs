@@ -20,6 +20,18 @@ pub(super) fn argument<'a, T: ArgType<'a, Output = T>>(
     }
 }
 
+/// As [`argument`], where `none` is a value like any other.
+pub(super) fn value_argument(
+    positional: Option<&Value>,
+    named: &Kwargs,
+    name: &str,
+) -> Result<Option<Value>, Error> {
+    match positional {
+        Some(value) => Ok(Some(value.clone())),
+        None => named.has(name).then(|| named.get(name)).transpose(),
+    }
+}
+
 /// Python's shortest form of a float: exponents from 1e16 and below 1e-4.
 pub(super) fn write_float(out: &mut String, value: f64, nan: &str, infinity: &str) {
     if value.is_nan() {

@@ -7,7 +7,7 @@ use minijinja::value::{Kwargs, Rest, ValueKind};
 use minijinja::{Error, Value};
 
 use super::error::invalid;
-use super::python::{check_growth, write_float};
+use super::python::{check_growth, value_argument, write_float};
 use crate::values::HugeInteger;
 
 /// `json.dumps`' settings.
@@ -26,12 +26,8 @@ pub(super) fn tojson(
     named: Kwargs,
 ) -> Result<Value, Error> {
     let argument = |index: usize, name: &str| -> Result<Value, Error> {
-        match positional.get(index) {
-            Some(value) => Ok(value.clone()),
-            None => named
-                .get::<Option<Value>>(name)
-                .map(|value| value.unwrap_or_else(|| Value::from(()))),
-        }
+        let given = value_argument(positional.get(index), &named, name)?;
+        Ok(given.unwrap_or_else(|| Value::from(())))
     };
 
     let ascii = argument(0, "ensure_ascii")?.is_true();

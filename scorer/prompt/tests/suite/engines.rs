@@ -234,6 +234,37 @@ fn sglang_passes_reasoning_parts_and_empty_tool_calls_to_the_template() {
     assert_eq!(text.unwrap(), "ab []");
 }
 
+#[test]
+fn sglang_continues_a_prefix_and_keeps_large_integers_from_1_0_2_on() {
+    let template = "{{ messages | length }} {{ n }};";
+    let body = r#"{"chat_template_kwargs": {"n": 18446744073709551617}, "messages": [
+        {"role": "user", "content": "a"}, {"role": "assistant", "content": "b", "prefix": true}]}"#;
+
+    let texts = ["sglang 1.0.1", "sglang 1.0.2"].map(|engine| {
+        let chat = ChatRequest::parse(body.as_bytes(), &RequestLimits::default()).unwrap();
+        model(engine, template).render(chat).unwrap()
+    });
+    assert_eq!(
+        texts,
+        ["2 1.8446744073709552e+19;", "1 18446744073709551617;b"]
+    );
+}
+
+#[test]
+fn sglang_leaves_its_own_web_searches_out_of_the_history() {
+    let reply = json!([
+        {"type": "server_tool_use", "id": "s", "name": "web_search", "input": {}},
+        {"type": "web_search_tool_result", "tool_use_id": "s", "content": []},
+        {"type": "text", "text": "b"},
+    ]);
+    let body = json!({"messages": [{"role": "user", "content": "a"},
+        {"role": "assistant", "content": reply}, {"role": "user", "content": "c"}]});
+
+    let model = model("sglang", "{{ messages | join(attribute='content') }}");
+    let text = model.render(read(&model, ChatApiKind::Messages, &body));
+    assert_eq!(text.unwrap(), "abc");
+}
+
 /// A process has one time zone, so the test starts itself again in one.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the zone is the input")]

@@ -12,7 +12,13 @@ use crate::read::messages::{call, content_of, image};
 use crate::reasoning::{ReasoningEffortDialect, THINK_TAGS};
 
 /// Prefixes of the types of tools that Anthropic's servers define. The model is not shown them.
-const SERVER_TOOLS: [&str; 4] = ["web_search_", "computer_", "bash_", "text_editor_"];
+const SERVER_TOOLS: [&str; 5] = [
+    "web_search_",
+    "web_fetch_",
+    "computer_",
+    "bash_",
+    "text_editor_",
+];
 
 pub(in crate::read) fn to_chat(
     mut body: ObjectFields<'static>,
@@ -179,6 +185,8 @@ fn convert_blocks(role: &str, blocks: Vec<Value>, rules: SglangConversionRules) 
                 "thinking" | "redacted_thinking" | "tool_reference" | "tool_addition"
                 | "tool_removal",
             ) => {}
+            // The engine has run these tools itself, and leaves them out of later prompts.
+            Some("server_tool_use" | "web_search_tool_result" | "web_fetch_tool_result") => {}
             Some("image") => parts.push(image(block)),
             Some("search_result") => parts.extend(search_result(&block)),
             Some("tool_use") => calls.push(call(block)),
