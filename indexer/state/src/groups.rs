@@ -68,6 +68,13 @@ impl KnownCacheGroups {
         self.index(id) == Some(0) && self.on(medium).eq([0])
     }
 
+    /// Whether a group is kept only in CPU memory, beside another on the GPU, as with vLLM's HiSparse. A hit
+    /// then needs both media, but each medium's members are decided alone.
+    pub(crate) fn are_split(&self) -> bool {
+        let is_on_cpu_only = |group: &Group| group.media == MediumSet::EMPTY.with(Medium::Cpu);
+        self.on(Medium::Gpu).next().is_some() && self.list.iter().any(is_on_cpu_only)
+    }
+
     /// Columns that a block can have. The first exists without any group, for markers.
     pub(crate) fn columns(&self) -> usize {
         self.list.len().max(1)

@@ -142,6 +142,7 @@ impl PublisherState {
             parked: self.parked.len() as u64,
             lost: self.lost,
             markers: self.markers,
+            has_split_groups: self.groups.are_split(),
         }
     }
 

@@ -33,7 +33,10 @@ impl KnownPublisher {
     #[inline]
     pub fn layout_gap(&self, model: &str, expected: &[u16]) -> Option<InexactLayoutReason> {
         let own = self.layout(model);
-        if own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
+        let status = self.status.as_ref();
+        // A tier of chunks numbers its groups in its own way.
+        let is_split = status.is_some_and(|status| status.has_split_groups) && !self.has_chunks;
+        if is_split || own.is_some_and(|layout| layout.has(GroupNeeds::Unknown)) {
             return Some(InexactLayoutReason::UnknownGroup);
         }
 
@@ -41,7 +44,6 @@ impl KnownPublisher {
             own.is_some_and(|layout| layout.groups.iter().any(|group| group.number == number))
         };
         // Engines of one model may have different groups, so only missed events make this a gap.
-        let status = self.status.as_ref();
         let has_missed_events = status.is_none_or(|status| status.cursor.trust != Trust::Exact);
         if has_missed_events && !expected.iter().copied().all(has_group) {
             return Some(InexactLayoutReason::MissingGroup);

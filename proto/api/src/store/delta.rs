@@ -114,6 +114,7 @@ impl From<&PublisherStatus> for v1::PublisherStatus {
                 [0, 0, 0, 0] => Vec::new(),
                 markers => markers.to_vec(),
             },
+            has_split_groups: status.has_split_groups,
         }
     }
 }
@@ -249,6 +250,7 @@ fn status(wire: v1::PublisherStatus) -> Result<PublisherStatus, InvalidResponse>
         parked: wire.parked,
         lost: wire.lost,
         markers,
+        has_split_groups: wire.has_split_groups,
     })
 }
 

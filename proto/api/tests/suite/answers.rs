@@ -65,6 +65,7 @@ fn deltas() -> Vec<Delta> {
             parked: 7,
             lost: 8,
             markers: [0, 9, 0, 1],
+            has_split_groups: true,
         }),
         with(Extras::Hidden),
         with(Extras::Lookahead(1)),

@@ -301,6 +301,7 @@ mod tests {
                 parked: 0,
                 lost: 0,
                 markers: [0; 4],
+                has_split_groups: false,
             };
             Self {
                 medium,

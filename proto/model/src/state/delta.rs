@@ -116,6 +116,8 @@ pub struct PublisherStatus {
     pub lost: u64,
     /// By medium, how many of the keys stored by its events are markers rather than blocks.
     pub markers: [u64; Medium::ALL.len()],
+    /// One of its KV-cache groups is kept only in CPU memory, beside another on the GPU.
+    pub has_split_groups: bool,
 }
 
 /// A publisher and a key space that it stores blocks in.

@@ -1010,6 +1010,7 @@ fn status(engine: u32, next: u64, age_ms: u64) -> PublisherStatus {
         parked: 0,
         lost: 0,
         markers: [0; 4],
+        has_split_groups: false,
     }
 }
 

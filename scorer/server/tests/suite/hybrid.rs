@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto_api::v1::{EndpointScore, ScoreResponse, Trust, TrustReason};
 use proto_api::{Input, ScoreQuery};
-use proto_model::{ATTENTION_ONLY_WEIGHT, GroupNeeds, KeySpace, Medium};
+use proto_model::{ATTENTION_ONLY_WEIGHT, Change, GroupNeeds, KeySpace, Medium};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use scorer_server::{ModelSettings, ModelsSettings, ScorerSettings, SharedTierSettings};
@@ -278,6 +278,35 @@ async fn missing_cache_group_lowers_trust_only_after_missed_events() {
     assert_eq!(Vec::from_iter(trust), expected);
     let [cold, warm] = [0, 1].map(|row| answer.endpoints[row].weighted_tokens());
     assert_eq!((cold, warm), (48, 24));
+}
+
+#[tokio::test]
+async fn group_that_is_kept_only_in_cpu_memory_makes_the_engine_suspect() {
+    let world = World::new().await;
+    let full = space("m", None, 4);
+    let in_group = |number, medium| {
+        let mut change = stored(&full, &prompt(), medium);
+        if let Change::Stored { group, .. } = &mut change {
+            *group = number;
+        }
+        change
+    };
+
+    let split = vec![in_group(0, Medium::Cpu), in_group(1, Medium::Gpu)];
+    let offloaded = [split.clone(), vec![in_group(0, Medium::Gpu)]].concat();
+    world.publish(&publisher("split", 0), &full, split).await;
+    world
+        .publish(&publisher("offloaded", 0), &full, offloaded)
+        .await;
+
+    let answer = world.score(query()).await.unwrap();
+    let rows = answer.endpoints.iter();
+    let trust = rows.map(|row| (row.address.as_str(), row.trust(), row.trust_reason()));
+    let expected = [
+        ("offloaded", Trust::Exact, TrustReason::Unspecified),
+        ("split", Trust::Suspect, TrustReason::UnknownGroup),
+    ];
+    assert_eq!(Vec::from_iter(trust), expected);
 }
 
 #[tokio::test]

@@ -440,6 +440,7 @@ fn status(holder: u32, parked: u64) -> Delta {
         parked,
         lost: 0,
         markers: [0; 4],
+        has_split_groups: false,
     })
 }
 

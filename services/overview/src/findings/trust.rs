@@ -70,9 +70,9 @@ fn lack_of_trust(
         ),
         TrustReason::UnknownGroup => (
             FindingKind::CacheGroupMismatch,
-            "full attention, sliding windows, chunked attention or Mamba states",
-            "hits may be shorter than predicted. Upgrade KVAtlas, and see the known gaps in the KV \
-             events reference",
+            "full attention, sliding windows, chunked attention or Mamba states, all on the GPU",
+            "hits may be shorter than predicted. vLLM's HiSparse has this effect, since it keeps a group in \
+             CPU memory. For any other engine, upgrade KVAtlas",
         ),
         TrustReason::MissingGroup => (
             FindingKind::CacheGroupMismatch,

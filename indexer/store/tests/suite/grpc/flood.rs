@@ -58,6 +58,7 @@ impl Flood {
             parked: 0,
             lost: 0,
             markers: [0; 4],
+            has_split_groups: false,
         };
         Arc::new(Self {
             revisions,

@@ -185,6 +185,7 @@ impl EnginePublishProgress {
             parked: 0,
             lost: 0,
             markers: [0; _],
+            has_split_groups: false,
         })
     }
 }
