@@ -13,9 +13,9 @@ use serde_json::Value;
 use crate::{EngineCallError, EngineClient, is_transient};
 
 /// vLLM has this route only with `VLLM_SERVER_DEV_MODE=1`.
-const CONFIG_PATH: &str = "/server_info?config_format=json";
+pub(crate) const CONFIG_PATH: &str = "/server_info?config_format=json";
 /// The first answer waits for a list of all installed packages.
-const CONFIG_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONFIG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum KvConnector {
@@ -112,12 +112,12 @@ pub struct ConnectorsSeenInMetrics {
     has_nixl: bool,
     has_mooncake: bool,
     pub has_store: bool,
+    pub has_lmcache: bool,
 }
 
 impl ConnectorsSeenInMetrics {
-    /// The metrics of connectors that keep blocks where another engine may find them.
-    const OF_STORES: [&[u8]; 5] = [
-        b"lmcache",
+    /// The metrics of further connectors that keep blocks where another engine may find them.
+    const OF_STORES: [&[u8]; 4] = [
         b"vllm:hf3fs_",
         b"vllm:kv_offload_",
         b"vllm:mooncake_store_",
@@ -127,7 +127,9 @@ impl ConnectorsSeenInMetrics {
     pub fn add(&mut self, metric: &[u8]) {
         self.has_nixl |= metric.starts_with(b"vllm:nixl_");
         self.has_mooncake |= metric.starts_with(b"vllm:mooncake_num_failed_transfers");
-        self.has_store |= Self::OF_STORES.iter().any(|name| metric.starts_with(name));
+        self.has_lmcache |= metric.starts_with(b"lmcache") || metric.starts_with(b"vllm:lmcache_");
+        self.has_store |=
+            self.has_lmcache || Self::OF_STORES.iter().any(|name| metric.starts_with(name));
     }
 
     #[must_use]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::hybrid_cache::has_hybrid_cache;
-use crate::{EngineCallError, EngineClient, EngineKind, is_denied, is_transient};
+use crate::{EngineCallError, EngineClient, EngineKind, MetricsLayout, is_denied, is_transient};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most ranks that are taken from one engine.
@@ -43,6 +43,7 @@ pub struct EngineIdentity {
     pub has_hybrid_cache: Option<bool>,
     /// Only SGLang says so.
     pub has_lora_enabled: bool,
+    pub metrics: MetricsLayout,
 }
 
 #[derive(Debug)]
@@ -170,6 +171,8 @@ impl Queries<'_> {
             identity.version = info[version_field].as_str().map(printable_version);
             if kind == EngineKind::Sglang {
                 self.read_sglang(&info, &mut identity).await;
+            } else {
+                identity.metrics = MetricsLayout::of_vllm(&info);
             }
         }
 
@@ -190,6 +193,8 @@ impl Queries<'_> {
         identity.bootstrap_port = bootstrap_port(server_info);
         identity.has_hybrid_cache = has_hybrid_cache(server_info);
         identity.has_lora_enabled = server_info["enable_lora"] == true;
+        let reached_port = self.client.location().address.port();
+        identity.metrics = MetricsLayout::of_sglang(server_info, reached_port);
 
         identity.ranks = sglang_ranks(server_info);
         let tells_events = server_info.get("kv_events").is_some();

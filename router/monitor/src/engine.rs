@@ -118,7 +118,7 @@ pub(crate) struct ObservedEngineProcess {
     nodes: Vec<IpAddr>,
     /// A sample of this run has shown it. The gauges of an idle engine may be 0.
     pub(crate) has_hybrid_cache: bool,
-    cache_size: CacheSize,
+    pub(crate) cache_size: CacheSize,
     pub(crate) shared_address: SharedAddressDetector,
     /// Why this picker's last scrape has failed, where the reason is a special one.
     pub(crate) scrape_fault: Option<UnusableMetricsReason>,

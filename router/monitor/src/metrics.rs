@@ -3,6 +3,7 @@
 mod adapter_series;
 mod capacity;
 mod error;
+mod layout;
 mod rank_loads;
 mod series;
 mod served;
@@ -49,6 +50,7 @@ pub struct EngineMetricsSample {
     pub connector: KvConnector,
     /// A connector keeps blocks where another engine may find them.
     pub(crate) has_kv_store: bool,
+    pub(crate) has_lmcache: bool,
     /// SGLang uses a pool of Mamba states or windows. False also in a sample that another picker has read.
     #[serde(skip)]
     pub(crate) shows_hybrid_cache: bool,
@@ -79,6 +81,7 @@ impl EngineMetricsSample {
             kind: None,
             connector: KvConnector::Unknown,
             has_kv_store: false,
+            has_lmcache: false,
             shows_hybrid_cache: false,
             external_hit_tokens: None,
             sleeps: false,

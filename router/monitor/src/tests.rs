@@ -6,6 +6,7 @@ mod engine;
 mod findings;
 mod health;
 mod hostile;
+mod layouts;
 mod nodes;
 mod pace;
 mod paths;

@@ -65,6 +65,11 @@ impl Engine {
         process.has_told_identity.then(|| process.present_ranks())
     }
 
+    /// Whether the engine's metrics show LMCache, which finds its chunks by tokens and salt, whatever the adapter.
+    pub fn mixes_adapters(&self) -> bool {
+        self.last_load().is_some_and(|sample| sample.has_lmcache)
+    }
+
     /// The rank behind the engine's address, if there is exactly one. It need not be 0.
     pub fn only_rank(&self) -> Option<u32> {
         match self.last_load()?.ranks[..] {

@@ -1,6 +1,8 @@
 //! vLLM keeps a series of `lora_requests_info` for every list of adapters that ever ran, so its metrics grow
 //! without a limit. A series' value is the time of its last use, and only the newest ones matter.
 
+use std::time::UNIX_EPOCH;
+
 use super::series::number;
 
 const NAME: &[u8] = b"vllm:lora_requests_info{";
@@ -30,5 +32,11 @@ pub(crate) fn without_old_adapter_series(text: &[u8]) -> Vec<u8> {
 }
 
 fn used_at(line: &[u8]) -> Option<f64> {
-    number(&line[memchr::memrchr(b'}', line)? + 1..])
+    number(&line[memchr::memrchr(b'}', line)? + 1..]).map(mean_of_servers)
+}
+
+/// With several API servers, a series has the sum of the Unix times at those that have run its adapters.
+pub(super) fn mean_of_servers(seconds: f64) -> f64 {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+    seconds / (seconds / now).round().max(1.0)
 }

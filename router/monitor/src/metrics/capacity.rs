@@ -6,13 +6,14 @@ use router_cost::{AdapterId, Adapters};
 
 use super::RANKS_MAX;
 
+use super::adapter_series::mean_of_servers;
 use super::series::{labels, number};
 
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {
     /// `kv_cache_size_tokens`, which is of one rank, and right for hybrid models too.
     rank_tokens: Option<f64>,
-    /// `num_gpu_blocks`, which is the sum of all ranks.
+    /// `num_gpu_blocks`, which Python's front end sums over all ranks.
     pub(crate) blocks: f64,
     pub(crate) block_size: f64,
     pub(crate) lacks_prefix_cache: bool,
@@ -98,7 +99,8 @@ impl Capacity {
             && let Some(time) = value.and_then(number::<f64>)
             && time.is_finite()
         {
-            self.adapters.note(slots, running.into_iter(), time);
+            self.adapters
+                .note(slots, running.into_iter(), mean_of_servers(time));
         }
     }
 }

@@ -39,6 +39,11 @@ struct TransferQueues {
 impl RankLoads {
     pub(crate) const PATH: &str = "/v1/loads";
 
+    /// The size of one rank's whole KV cache. 0: unknown.
+    pub(crate) fn rank_kv_tokens(&self) -> u32 {
+        self.of(0).map_or(0, |load| load.kv_tokens)
+    }
+
     /// An address counts its ranks from 0, so a rank's own port calls it 0.
     fn of(&self, number: u32) -> Option<Load> {
         let load = self.loads.iter().find(|load| load.dp_rank == number)?;

@@ -78,6 +78,7 @@ pub(crate) fn read(text: &[u8], sampled_at: Instant) -> Result<EngineMetricsSamp
         sampled_at,
         connector: connectors.connector(),
         has_kv_store: connectors.has_store,
+        has_lmcache: connectors.has_lmcache,
         shows_hybrid_cache,
         ..kind.sample()?
     })
@@ -110,8 +111,10 @@ struct EngineKindMetrics {
     usage: MetricByRank,
     /// The usage under the name that older releases of the engine give it.
     older_usage: MetricByRank,
-    /// Output tokens, without the first of each request.
+    /// Output tokens, without the first of each request, and without `accepted_drafts`.
     tokens: MetricByRank,
+    /// With speculative decoding, vLLM counts a step's tokens as one, and the further ones here.
+    accepted_drafts: MetricByRank,
     token_seconds: MetricByRank,
     finished_requests: MetricByRank,
     /// vLLM has a series for each sleep state, of which only `awake` is read.
@@ -177,6 +180,7 @@ impl EngineKindMetrics {
             usage,
             older_usage,
             tokens: MetricByRank::named("inter_token_latency_seconds_count"),
+            accepted_drafts: MetricByRank::named("spec_decode_num_accepted_tokens_total"),
             token_seconds: MetricByRank::named("inter_token_latency_seconds_sum"),
             finished_requests: MetricByRank::named("e2e_request_latency_seconds_count"),
             awake: MetricByRank::named("engine_sleep_state"),
@@ -229,6 +233,7 @@ impl EngineKindMetrics {
             &mut self.usage,
             &mut self.older_usage,
             &mut self.tokens,
+            &mut self.accepted_drafts,
             &mut self.token_seconds,
             &mut self.finished_requests,
             &mut self.awake,
@@ -312,7 +317,7 @@ impl EngineKindMetrics {
         };
 
         Counters {
-            output_tokens: self.tokens.sum(),
+            output_tokens: self.output_tokens(),
             output_seconds: self.token_seconds.sum(),
             begun_requests,
             prefills: self.prefill.count.sum(),
@@ -325,6 +330,10 @@ impl EngineKindMetrics {
                 .sum(),
             computed_tokens: self.prefill.computed_tokens.sum(),
         }
+    }
+
+    fn output_tokens(&self) -> f64 {
+        self.tokens.sum() + self.accepted_drafts.sum()
     }
 
     /// The load of all ranks together. The casts saturate.
@@ -342,7 +351,7 @@ impl EngineKindMetrics {
             kv_tokens: self.all_kv_tokens() as u32,
             tier_tokens: self.capacity.tier_tokens(),
             reply_tokens: Load::mean_reply(
-                self.tokens.sum(),
+                self.output_tokens(),
                 self.finished_requests.sum(),
                 running,
             ),

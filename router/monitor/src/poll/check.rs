@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_engine::{
-    EngineClient, EngineIdentity, EngineKind, ModelList, TlsFailureKind, is_denied, is_transient,
+    CacheSize, EngineClient, EngineIdentity, EngineKind, ModelList, TlsFailureKind, is_denied,
+    is_transient,
 };
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
@@ -315,6 +316,14 @@ impl Engine {
             .unwrap_or(known);
         let has_reported_name = is_complete || identity.served_name.is_some();
         if process.identity.as_ref() != Some(&identity) {
+            // A size that was read by another layout may be too small, and would have the index swept.
+            let layout = process
+                .identity
+                .as_ref()
+                .map_or_default(|known| known.metrics);
+            if layout != identity.metrics {
+                process.cache_size = CacheSize::default();
+            }
             process.identity = Some(identity);
             self.shared.description_changed();
         }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineClient, EngineKind};
+use common_engine::{EngineApiKey, EngineClient, EngineKind, EngineLocation, MetricsLayout};
 use common_server::backoff::Backoff;
 use http::StatusCode;
 use router_cost::Load;
@@ -36,6 +36,8 @@ pub(super) struct Scraper<'e> {
     engine: &'e Engine,
     /// Sends the key for metrics.
     client: EngineClient,
+    /// For an engine that serves its metrics at another port, which has neither TLS nor a key.
+    metrics_server: Option<EngineClient>,
     /// The current series of failures has been logged.
     has_warned: bool,
     /// How long the last two scrapes took.
@@ -54,6 +56,7 @@ impl<'e> Scraper<'e> {
                 .client
                 .with_key(key)
                 .with_shortening(metrics::without_old_adapter_series),
+            metrics_server: None,
             has_warned: false,
             scrape_times: [Duration::ZERO; 2],
             timeouts_in_row: 0,
@@ -109,6 +112,7 @@ impl<'e> Scraper<'e> {
 
     pub(super) async fn scrape(&mut self) {
         let began = Instant::now();
+        self.follow_metrics_port();
         let result = self.fetch_sample().await;
 
         let fault = result.as_ref().err().and_then(ScrapeError::fault);
@@ -127,6 +131,21 @@ impl<'e> Scraper<'e> {
         self.count_steady_sample();
     }
 
+    fn follow_metrics_port(&mut self) {
+        let Some(port) = self.engine.metrics_layout().port else {
+            self.metrics_server = None;
+            return;
+        };
+
+        let mut address = self.engine.id.address;
+        address.set_port(port);
+        self.metrics_server
+            .take_if(|client| client.location().address != address);
+        self.metrics_server.get_or_insert_with(|| {
+            EngineClient::new(EngineLocation::of(address), EngineApiKey::None)
+        });
+    }
+
     fn count_steady_sample(&mut self) {
         self.steady_samples = if self.engine.is_steady() {
             self.steady_samples.saturating_add(1)
@@ -135,8 +154,20 @@ impl<'e> Scraper<'e> {
         };
     }
 
-    /// The load of the ranks behind the engine's address.
     async fn fetch_sample(&self) -> Result<EngineMetricsSample, ScrapeError> {
+        let mut sample = Box::pin(self.fetch_gauges()).await?;
+
+        let layout = self.engine.metrics_layout();
+        sample.scale_to(&layout);
+        if layout.has_sharded_cache {
+            let loads = Box::pin(self.fetch_rank_loads()).await;
+            sample.set_rank_kv_tokens(loads.unwrap_or_default().rank_kv_tokens());
+        }
+        Ok(sample)
+    }
+
+    /// The load of the ranks behind the engine's address, as the engine reports it.
+    async fn fetch_gauges(&self) -> Result<EngineMetricsSample, ScrapeError> {
         let began = Instant::now();
         let from_metrics = self.fetch_metrics().await;
         if let Ok(sample) = &from_metrics {
@@ -200,7 +231,11 @@ impl<'e> Scraper<'e> {
 
         let sent_at = Instant::now();
         let timeout = self.next_timeout();
-        let answer = engine.query(&self.client, path, timeout).await?;
+        let answer = match &self.metrics_server {
+            // Its failures say nothing about the engine's own port.
+            Some(client) => client.get(path, timeout).await?,
+            None => engine.query(&self.client, path, timeout).await?,
+        };
         if answer.status != StatusCode::OK {
             let status = answer.status.as_u16();
             return Err(ScrapeError::Status { status });
@@ -252,6 +287,12 @@ impl Engine {
     /// Why this picker's last scrape has failed, unless the metrics may simply be switched off.
     pub fn scrape_fault(&self) -> Option<UnusableMetricsReason> {
         self.process.lock().scrape_fault
+    }
+
+    fn metrics_layout(&self) -> MetricsLayout {
+        let process = self.process.lock();
+        let identity = process.identity.as_ref();
+        identity.map_or_default(|identity| identity.metrics)
     }
 }
 

@@ -75,7 +75,7 @@ impl ScrapeSharingState {
 
 impl SampleExchange {
     /// The version of the encoding. Only pickers with the same one may exchange batches.
-    pub const FORMAT: u32 = 4;
+    pub const FORMAT: u32 = 5;
 
     /// `picker` differs between all pickers.
     #[must_use]

@@ -214,5 +214,5 @@ fn shared_sample_size_is_pinned_to_its_format_version() {
     let mut sample = EngineMetricsSample::of(Load::default());
     sample.ranks.push((1, sample.load));
     let bytes = postcard::to_vec(&sample).unwrap().len();
-    assert_eq!((SampleExchange::FORMAT, bytes), (4, 144));
+    assert_eq!((SampleExchange::FORMAT, bytes), (5, 145));
 }

@@ -1,5 +1,7 @@
 //! What is read from metrics, whatever their form.
 
+use std::time::UNIX_EPOCH;
+
 use router_cost::{AdapterAvailability, AdapterId, SentRequests};
 use tokio::time::Instant;
 
@@ -314,8 +316,8 @@ fn the_size_of_the_cache_is_read_for_the_engine_and_for_each_rank() {
 #[test]
 fn the_adapters_that_ran_last_are_on_the_gpu() {
     use AdapterAvailability::{Absent, NoSlot, Ready};
-    let states = |series: &[(&str, u32)]| {
-        let line = |(running, time): &(&str, u32)| {
+    let states = |series: &[(&str, u64)]| {
+        let line = |(running, time): &(&str, u64)| {
             format!(
                 "vllm:lora_requests_info{{max_lora=\"2\",running_lora_adapters=\"{running}\",\
                  waiting_lora_adapters=\"\"}} {time}.5\n"
@@ -331,6 +333,20 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
     let idle = [("c", 30), ("", 40), ("a,c", 10), ("b", 20)];
     assert_eq!(states(&idle), [Absent, Ready, Ready]);
     assert_eq!(states(&[("a,b", 50), ("c", 30)]), [Ready, Ready, NoSlot]);
+
+    // Two API servers ran `c` a minute ago, and their times are summed.
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let summed = [("c", 2 * (now - 60)), ("a,b", now)];
+    assert_eq!(states(&summed), [Ready, Ready, NoSlot]);
+}
+
+#[test]
+fn output_tokens_include_accepted_drafts() {
+    let lines = "vllm:inter_token_latency_seconds_count 100\n\
+                 vllm:spec_decode_num_accepted_tokens_total 250\n";
+
+    let sample = read(vllm(0, 1, 0.1) + lines).unwrap();
+    assert_eq!(sample.counters.output_tokens, 350.0);
 }
 
 #[test]

@@ -175,7 +175,8 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Finding> {
         Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),
         None => (
             seen,
-            "start vLLM without --disable-log-stats, SGLang with --enable-metrics, \
+            "start vLLM without --disable-log-stats, SGLang with --enable-metrics \
+             (behind a mapping of ports, without --metrics-server-port), \
              llama-server with --metrics, TensorRT-LLM with \
              return_perf_metrics and enable_iter_perf_stats; epp.scrape.key_file names the \
              engines' API key",
