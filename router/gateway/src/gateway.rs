@@ -12,7 +12,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
-use router_decision::{BodyHash, Decide, Routed};
+use router_decision::{BodyHash, Decide, RequestEvent, Routed};
 use router_discovery::HOP_HEADER;
 use router_monitor::Engines;
 use router_openai::{BodyDecoder, End, ObjectIdSuffixer, Refused, RefusedKind};
@@ -37,7 +37,7 @@ use crate::request::{EngineRequest, REQUEST_ID};
 use crate::respond::body::{ProxiedBody, ResponseBody};
 use crate::respond::browsers::{CorsPolicyCache, relocate};
 use crate::respond::early::{error_event, respond_early};
-use crate::respond::upgrade::{Upgrade, set_upgrade_headers, warn_of_unchecked_models};
+use crate::respond::upgrade::{Upgrade, check_tunnel, set_upgrade_headers};
 use crate::send::peers::{CLUSTER_HEADER, allowed_clusters, take_passed_models};
 use crate::send::upstream::{EngineAnswer, Upstreams};
 use crate::settings::GatewaySettings;
@@ -461,7 +461,8 @@ impl Gateway {
         self.loop_guard.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         if let Some(allowed) = allowed {
-            warn_of_unchecked_models(&answer, allowed);
+            check_tunnel(&answer, allowed)
+                .inspect_err(|refused| routed.observer.on(RequestEvent::Failed(refused.kind)))?;
         }
         Ok(OwnOrEngineResponse::Engine(
             answer,

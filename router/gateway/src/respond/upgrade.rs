@@ -10,6 +10,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::Engine;
+use router_openai::{Refused, RefusedKind};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -54,18 +55,14 @@ pub(crate) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue
     headers.insert(UPGRADE, protocol);
 }
 
-/// A tunnel's messages are not read, so they can name any model of its engine. To refuse the tunnel
-/// would also lock out the clients of an engine that only has a second name for its model.
-pub(crate) fn warn_of_unchecked_models(answer: &EngineAnswer, allowed: &AllowedModels) {
-    let engine = &answer.upstream.engine;
-
-    if opens_other_models(answer.response.status(), engine, allowed) {
-        tracing::warn!(
-            %engine,
-            "a WebSocket can reach models of this engine that its API key does not allow: \
-             serve them on other engines, or add them to the API key's `models`"
-        );
+/// A tunnel's messages are not read, so they can name any model of its engine.
+pub(crate) fn check_tunnel(answer: &EngineAnswer, allowed: &AllowedModels) -> Result<(), Refused> {
+    if opens_other_models(answer.response.status(), &answer.upstream.engine, allowed) {
+        let message = "a WebSocket reaches all models and adapters of its engine, and this API key \
+                       may not use all of them: add the others to its `models`";
+        return Err(Refused::new(RefusedKind::Forbidden, message));
     }
+    Ok(())
 }
 
 fn opens_other_models(status: StatusCode, engine: &Engine, allowed: &AllowedModels) -> bool {
@@ -130,17 +127,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_websocket_to_an_engine_with_other_models_gets_a_warning() {
+    fn only_a_websocket_to_an_engine_with_other_models_is_refused() {
         let engine = Engine::at("127.0.0.1:8000".parse().unwrap());
-        let warns = |status: StatusCode, models: &str| {
+        let refuses = |status: StatusCode, models: &str| {
             opens_other_models(status, &engine, &AllowedModels::of(models))
         };
         let tunnel = StatusCode::SWITCHING_PROTOCOLS;
-        assert!(warns(tunnel, "q,sql"), "the engine's models are unknown");
+        assert!(refuses(tunnel, "q,sql"), "the engine's models are unknown");
 
         engine.listed(ModelList::read(br#"{"data": [{"id": "q"}, {"id": "sql"}]}"#).unwrap());
-        assert!(warns(tunnel, "q"));
-        assert!(!warns(tunnel, "q,sql"));
-        assert!(!warns(StatusCode::OK, "q"));
+        assert!(refuses(tunnel, "q"));
+        assert!(!refuses(tunnel, "q,sql"));
+        assert!(!refuses(StatusCode::OK, "q"));
     }
 }
