@@ -65,8 +65,8 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
             "KV events were missed, and the store's format cannot recover from that"
         }
         TrustReason::UpperBound => {
-            "SGLang does not announce a hybrid model's Mamba states or sliding windows, so a match is \
-             an upper bound"
+            "SGLang does not announce a hybrid model's Mamba states or sliding windows, or what an elastic \
+             resize makes unusable, so a match is an upper bound"
         }
         TrustReason::Learning => "KV events were missed, so the engine may hold more",
         TrustReason::WaitingChunks => {
