@@ -24,6 +24,8 @@ pub struct EngineCapabilities {
     pub name: &'static str,
     /// `owned_by` in its list of models.
     pub owner: Option<&'static str>,
+    /// Whether it is known to refuse a request for a model that it does not have.
+    pub checks_model_name: bool,
     /// A cheap route that answers 5xx while the engine takes no work.
     pub health: Option<&'static str>,
     /// Whether 503 at `health` means a pause or a shutdown rather than a failure.
@@ -86,6 +88,7 @@ pub struct MetricNames {
 const UNKNOWN: EngineCapabilities = EngineCapabilities {
     name: "unknown",
     owner: None,
+    checks_model_name: false,
     health: Some("/health"),
     unhealthy_is_paused: false,
     generation_check: None,
@@ -103,6 +106,7 @@ const UNKNOWN: EngineCapabilities = EngineCapabilities {
 const VLLM: EngineCapabilities = EngineCapabilities {
     name: "vllm",
     owner: Some("vllm"),
+    checks_model_name: true,
     generation_check: Some("/health_generate"),
     paused: Some("/is_paused"),
     priority: Some(PriorityConvention {
@@ -144,6 +148,7 @@ const VLLM: EngineCapabilities = EngineCapabilities {
 const SGLANG: EngineCapabilities = EngineCapabilities {
     name: "sglang",
     owner: Some("sglang"),
+    checks_model_name: false,
     health: Some("/ready"),
     unhealthy_is_paused: true,
     generation_check: Some("/health_generate"),
@@ -228,6 +233,7 @@ const LLAMA_SERVER: EngineCapabilities = EngineCapabilities {
 const OLLAMA: EngineCapabilities = EngineCapabilities {
     name: "ollama",
     owner: Some("library"),
+    checks_model_name: true,
     health: None,
     version: (&["/api/version"], "version"),
     below_api: &[

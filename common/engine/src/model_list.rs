@@ -144,11 +144,26 @@ impl ModelList {
     /// Ollama's name without its `:latest`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&ServedModel> {
-        let get = |id: &str| self.by_id.get(id).map(|index| &self.models[*index]);
-        get(name).or_else(|| match name.split_once(':') {
-            Some((base, adapter)) => get(base).and_then(|_| get(adapter)),
-            None => get(&format!("{name}:latest")),
+        self.get(name).or_else(|| match self.adapter_in(name) {
+            Some(adapter) => self.get(adapter).filter(|model| model.parent.is_some()),
+            None => self.get(&format!("{name}:latest")),
         })
+    }
+
+    /// What follows a base model's name and a colon, whether it is listed or not. Both parts may have colons.
+    #[must_use]
+    pub fn adapter_in<'n>(&self, name: &'n str) -> Option<&'n str> {
+        let is_base = |id| self.get(id).is_some_and(|model| model.parent.is_none());
+        let colons = name.match_indices(':').map(|(position, _)| position);
+        let colon = colons
+            .take_while(|position| *position <= NAME_BYTES_MAX)
+            .filter(|position| is_base(&name[..*position]))
+            .last()?;
+        Some(&name[colon + 1..])
+    }
+
+    fn get(&self, id: &str) -> Option<&ServedModel> {
+        self.by_id.get(id).map(|index| &self.models[*index])
     }
 
     /// The context length of a model. An adapter has its parent's, and an unknown name has that of
@@ -217,6 +232,17 @@ mod tests {
 
         let of_proxy = ModelList::read(br#"{"data": [{"id": "a"}, {"id": "b"}]}"#).unwrap();
         assert_eq!(of_proxy.with_served_name("q"), None);
+    }
+
+    #[test]
+    fn adapter_is_found_behind_a_base_name_with_a_colon() {
+        let list = br#"{"data": [{"id": "q:8b"}, {"id": "sql", "parent": "q:8b"}]}"#;
+        let list = ModelList::read(list).unwrap();
+
+        let found = |name| list.find(name).map(|model| model.id.as_str());
+        let names = ["q:8b:sql", "q:sql", "sql:sql", "q:8b:q:8b"];
+        assert_eq!(names.map(found), [Some("sql"), None, None, None]);
+        assert_eq!(list.adapter_in("q:8b:step:2"), Some("step:2"));
     }
 
     #[test]

@@ -30,9 +30,10 @@ pub struct WeightsRevision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WeightsMatch {
     Same,
-    /// The roots differ, which may hold copies of the same files. Or something is known of one engine only.
+    /// The roots differ under an equal name. Or a label or a root is known of one engine only.
     Unsure,
-    /// The names differ. Engines do not check this, and would answer from the other weights' KV cache.
+    /// The names differ, or the roots do and no name says that they hold the same files. Engines do not check
+    /// this, and would answer from the other weights' KV cache.
     Different,
 }
 
@@ -50,16 +51,15 @@ impl WeightsRevision {
         }
     }
 
-    /// Weights without a name are never known to be [different](WeightsMatch::Different).
-    #[must_use]
-    pub fn has_name(&self) -> bool {
-        self.label.is_some() || self.version.is_some()
-    }
-
     #[must_use]
     pub fn compare(&self, other: &Self) -> WeightsMatch {
-        if differ(self.label.as_deref(), other.label.as_deref())
-            || differ(self.version.as_deref(), other.version.as_deref())
+        let has_equal_name =
+            self.version.is_some() || (self.label.is_some() && self.label == other.label);
+
+        // An engine without a version still has the weights of its launch.
+        if self.version != other.version
+            || differ(self.label.as_deref(), other.label.as_deref())
+            || (differ(self.root.as_deref(), other.root.as_deref()) && !has_equal_name)
         {
             WeightsMatch::Different
         } else if self == other {
@@ -89,15 +89,17 @@ mod tests {
     }
 
     #[test]
-    fn model_weights_comparison_is_unsure_if_only_paths_differ_or_a_name_is_missing() {
+    fn weights_at_different_paths_differ_unless_they_have_an_equal_name() {
         for (one, other, expected) in [
             (["", "", ""], ["", "", ""], WeightsMatch::Same),
             (["/a", "x", "1"], ["/a", "x", "1"], WeightsMatch::Same),
             (["/a", "x", ""], ["/b", "x", ""], WeightsMatch::Unsure),
             (["/a", "", ""], ["", "", ""], WeightsMatch::Unsure),
-            (["/a", "x", "1"], ["/a", "x", ""], WeightsMatch::Unsure),
-            (["/a", "", ""], ["/b", "", ""], WeightsMatch::Unsure),
-            (["/a", "x", ""], ["/b", "", ""], WeightsMatch::Unsure),
+            (["/a", "", "1"], ["/b", "", "1"], WeightsMatch::Unsure),
+            (["/a", "x", ""], ["/a", "", ""], WeightsMatch::Unsure),
+            (["/a", "x", "1"], ["/a", "x", ""], WeightsMatch::Different),
+            (["/a", "", ""], ["/b", "", ""], WeightsMatch::Different),
+            (["/a", "x", ""], ["/b", "", ""], WeightsMatch::Different),
             (["/a", "x", "1"], ["/a", "y", "1"], WeightsMatch::Different),
             (["/a", "x", "1"], ["/a", "x", "2"], WeightsMatch::Different),
         ] {

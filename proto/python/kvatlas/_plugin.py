@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from ._asynchronous import AsyncClient
 from ._client import DEFAULT_URL
 from ._errors import Error
-from ._picks import Pick, Picks, _field
+from ._picks import Picks, _field
 from ._raw_body import FIELDS
 from ._types import PickRequest
 
@@ -32,8 +32,12 @@ class Signals(NamedTuple):
     has_events: bool
 
 
+class WrongModelError(Error):
+    """The engines would not answer with the model that the request names, so the host must not send it."""
+
+
 class Advisor:
-    """Asks KVAtlas on behalf of a host, and never fails a request."""
+    """Asks KVAtlas on behalf of a host. Only a wrong model fails a request."""
 
     def __init__(
         self,
@@ -56,8 +60,13 @@ class Advisor:
         """KVAtlas has just timed out, and is not asked."""
         return time.monotonic() < self._paused_until
 
-    async def place(self, model: str, requests: Sequence[PickRequest], candidates: Sequence[str]) -> Picks | None:
-        """One pick for each request, or `None` if the host has to choose."""
+    async def place(
+        self, model: str, requests: Sequence[PickRequest], candidates: Sequence[str], *, checks_model: bool = False
+    ) -> Picks | None:
+        """One pick for each request, or `None` if the host has to choose.
+
+        `checks_model` is for a host whose engines select the weights by this name. It may raise `WrongModelError`.
+        """
         if self.is_paused:
             return None
         if self._paused_until:  # Only this call finds out whether KVAtlas answers again.
@@ -68,6 +77,8 @@ class Advisor:
             picks = await self._client.pick_batch(model, requests, candidates=candidates, timeout=timeout)
         except Error as error:
             self._paused_until = time.monotonic() + _PAUSE_SECONDS if error.code == "deadline_exceeded" else 0
+            if checks_model and error.field == "model":
+                raise WrongModelError(error.code, str(error)) from None
             self.warn("away" if error.retryable else error.code, str(error))
             return None
         self._paused_until = 0
@@ -101,14 +112,18 @@ class Advisor:
             if (address := each["address"]) in addresses
         ]
 
-    def warn_if_renamed(self, model: str, request: Mapping[str, Any], pick: Pick) -> None:
-        """For a host that sends the body unchanged. `model` and `request` are those given to `place`."""
-        sent = next((_field(request[name], "model") for name in FIELDS if name in request), None)
+    async def place_unchanged(self, model: str, request: PickRequest, candidates: Sequence[str]) -> Picks | None:
+        """For a host that cannot change the body's `model`. May raise `WrongModelError`."""
+        sent = next((_field(body, "model") for name, body in request.items() if name in FIELDS), None)
         # If `model` is not the body's, the application selects it by other means.
-        if sent and model in ("", sent) and pick.model != sent:
-            text = f"{pick.url} needs `{pick.model}` instead of `{sent}`, and its base model may answer; "
-            text += "use that name in requests, or send them through `kvatlas gateway`"
-            self.warn("renamed", text, lacking="the engine's name for the model")
+        checks_model = bool(sent) and model in ("", sent)
+
+        picks = await self.place(model, [request], candidates, checks_model=checks_model)
+        if picks and checks_model and picks[0].model.endswith(f":{sent}"):
+            picks.cancel()
+            text = f"SGLang would answer `{sent}` with its base model: if that is an adapter, name it "
+            raise WrongModelError("invalid_argument", text + f"`{picks[0].model}`, or use `kvatlas gateway`")
+        return picks
 
     def warn(self, cause: str, text: str, lacking: str = "KVAtlas") -> None:
         """Logs once for each cause, and again only after a minute without it."""

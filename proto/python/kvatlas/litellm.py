@@ -24,7 +24,7 @@ from litellm.router_utils.pre_call_checks.prompt_caching_deployment_check import
 from ._litellm_body import api_of, by_text, by_tokens, changed_field, logged_body, predict
 from ._litellm_router import RouterState
 from ._picks import Pick
-from ._plugin import UNSENT_SECONDS, Advisor
+from ._plugin import UNSENT_SECONDS, Advisor, WrongModelError
 from ._types import PickRequest
 
 # Not every cancelled call can be noticed. Longer answers show in the engine's own metrics.
@@ -166,7 +166,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             pick.failed()
 
     async def _prefer(self, model: str, deployments: list[Any], messages: Any, call: Any) -> str | None:
-        """The id of the deployment that KVAtlas chooses. Never fails the call."""
+        """The id of the deployment that KVAtlas chooses. Fails the call only if another model would answer."""
         call = dict(call or {})
         if messages and not call.get("prompt") and not call.get("input"):
             call.setdefault("messages", messages)
@@ -176,6 +176,9 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
             if earlier := self._take(call):
                 earlier.cancel()
             return await self._ask(model, deployments, call)
+        except WrongModelError as error:
+            refusal = litellm.NotFoundError if error.code == "not_found" else litellm.BadRequestError
+            raise refusal(message=str(error), model=model, llm_provider="") from None
         except Exception as error:
             text = f"the plugin has failed with {error!r}; {_USE_TESTED_VERSION}"
             self._advisor.warn("failed", text)
@@ -267,7 +270,7 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
 
         for _ in engines:
             candidates = [url for url in engines if has_room(url)]
-            picks = await self._advisor.place(model, [request], candidates) if candidates else None
+            picks = await self._advisor.place(model, [request], candidates, checks_model=True) if candidates else None
             if picks is None:
                 return None
             if has_room(picks[0].endpoint.candidate):

@@ -12,7 +12,7 @@ from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 from ray.serve._private.request_router import PowerOfTwoChoicesRequestRouter
 
 from ._picks import Pick, Picks
-from ._plugin import UNSENT_SECONDS, Advisor
+from ._plugin import UNSENT_SECONDS, Advisor, WrongModelError
 from ._ray_body import forward_responses, prompt_of, why_no_body
 from ._types import PickRequest
 
@@ -51,7 +51,15 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         forward_responses()
 
     async def choose_replicas(self, candidate_replicas: list[Any], pending_request: Any = None) -> Any:
-        replica = await self._ask(candidate_replicas, pending_request) if pending_request else None
+        try:
+            replica = await self._ask(candidate_replicas, pending_request) if pending_request else None
+        except WrongModelError as error:
+            # Ray sends a request nowhere once its future is done, but it waits for some candidates.
+            if not pending_request.future.done():
+                pending_request.future.set_exception(error)
+            self._remove_pending_request_from_indices(pending_request)
+            return [candidate_replicas]
+
         if replica:
             return [[replica]] * _PROBES
         return await super().choose_replicas(candidate_replicas, pending_request)
@@ -93,12 +101,10 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
         if metadata.multiplexed_model_id:
             picks = await self._place_adapter(metadata.multiplexed_model_id, request, engines)
         else:
-            picks = await self._advisor.place(self._model, [request], list(engines))
+            picks = await self._advisor.place_unchanged(self._model, request, list(engines))
         if picks is None:
             return None
         pick, replica = picks[0], engines[picks[0].endpoint.candidate]
-        # Ray lets a router choose a replica, but not change the request.
-        self._advisor.warn_if_renamed(metadata.multiplexed_model_id or self._model, request, pick)
         self._track(pick, replica, pending)
         return replica
 
@@ -136,7 +142,7 @@ class Router(PowerOfTwoChoicesRequestRouter):  # type: ignore[misc]
             wanted = holders if has_idle_holder else list(engines)
             candidates = [name for name in wanted if excess[name] < _ADAPTER_SPILL_REQUESTS]
 
-            picks = await self._advisor.place(adapter, [request], candidates)
+            picks = await self._advisor.place_unchanged(adapter, request, candidates)
             if picks is None or not repeats_left:
                 return picks
             if self._excess_requests(engines)[picks[0].endpoint.candidate] < _ADAPTER_SPILL_REQUESTS:

@@ -386,6 +386,15 @@ class AdapterNames(unittest.IsolatedAsyncioTestCase):
         for seed in range(8):
             await self.assert_adapter_answers(router.aresponses(model="qwen", input=text(400, seed)))
 
+    async def test_a_call_that_the_base_model_would_answer_fails(self) -> None:
+        import litellm
+
+        for name, refusal in ((ADAPTER, litellm.BadRequestError), ("mistyped", litellm.NotFoundError)):
+            router = self.start_router(("sglang", "sglang"), name)
+            with self.subTest(name), self.assertRaises(refusal):
+                await router.aresponses(model="qwen", input="Hi")
+            self.assertEqual([engine.requested_models for engine in self.engines], [[], []])
+
     async def test_responses_that_become_chats_get_the_adapter_at_sglang(self) -> None:
         import litellm
 

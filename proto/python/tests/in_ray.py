@@ -116,7 +116,7 @@ class Serve(unittest.TestCase):
         self.assertLessEqual(served_by.count(holder), 20, served_by)
         self.atlas.wait_until_idle()
 
-    def test_an_adapter_name_that_sglang_ignores_is_one_warning(self) -> None:
+    def test_an_adapter_name_that_sglang_ignores_fails_its_request(self) -> None:
         (engine,), self.atlas = start_pool(self, "sglang")
         options = yaml.safe_load(example("ray-serve.md", "request_router_config:", self.atlas))
         replicas = serve.deployment(Replica, ray_actor_options={"num_cpus": 0}, **options)
@@ -125,11 +125,12 @@ class Serve(unittest.TestCase):
         with self.assertNoLogs("kvatlas", "WARNING"):
             self.assertIn(f"weights of {ADAPTER}", str(self.send({**chat(1), "model": QUALIFIED})))
 
-        with self.assertLogs("kvatlas", "WARNING") as logs:
-            for seed in range(3):
+        for seed in range(3):
+            with self.assertRaisesRegex(Exception, f"`{QUALIFIED}`"):
                 self.send({**chat(seed), "model": ADAPTER})
-        (warning,) = logs.output
-        self.assertIn(f"`{QUALIFIED}`", warning)
+
+        self.assertIn(f"weights of {ADAPTER}", str(self.send({**chat(2), "model": QUALIFIED})))
+        self.assertEqual(engine.requested_models, [QUALIFIED] * 2)
 
     def test_a_dropped_selection_leaves_no_load(self) -> None:
         async def choose() -> None:

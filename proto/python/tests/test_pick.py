@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 import kvatlas
-from kvatlas._plugin import Advisor
+from kvatlas._plugin import Advisor, WrongModelError
 
 from adapter_engines import ADAPTER, QUALIFIED, start_pool
 from conversations import chat
@@ -175,27 +175,22 @@ class AdapterNames(unittest.TestCase):
                 answers = [call(f"{each.url}/v1/completions", body)["choices"][0]["text"] for each in pick.endpoints]
                 self.assertEqual(answers, [f"weights of {ADAPTER}"] * 2)
 
-    def test_a_host_that_cannot_rename_warns_once_and_only_of_a_wrong_name(self) -> None:
+    def test_a_host_that_cannot_rename_fails_only_a_name_that_the_base_model_would_answer(self) -> None:
         advisor = Advisor(self.atlas.url, timeout=60)
         self.addCleanup(advisor._client._client.close)
 
         def route(model: str, in_body: str, candidates: list[str]) -> None:
             request: kvatlas.PickRequest = {"completion": {"model": in_body, "prompt": "Hi"}}
-            picks = asyncio.run(advisor.place(model, [request], candidates))
-            assert picks
-            advisor.warn_if_renamed(model, request, picks[0])
+            self.assertTrue(asyncio.run(advisor.place_unchanged(model, request, candidates)))
 
-        with self.assertNoLogs("kvatlas", "WARNING"):
-            route("", ADAPTER, self.vllm)
-            route("", QUALIFIED, self.sglang)
-            route("", MODEL, self.sglang)
-            route(ADAPTER, MODEL, self.sglang)
+        route("", ADAPTER, self.vllm)
+        route("", QUALIFIED, self.sglang)
+        route("", MODEL, self.sglang)
+        route(ADAPTER, MODEL, self.sglang)
 
-        with self.assertLogs("kvatlas", "WARNING") as logs:
-            route("", ADAPTER, self.sglang)
-            route(ADAPTER, ADAPTER, self.sglang)
-        (warning,) = logs.output
-        self.assertIn(f"`{QUALIFIED}`", warning)
+        for model, in_body in (("", ADAPTER), (ADAPTER, ADAPTER), ("", "mistyped"), ("", f"{MODEL}:")):
+            with self.subTest(in_body), self.assertRaises(WrongModelError):
+                route(model, in_body, self.sglang)
 
 
 class Plugins(unittest.TestCase):

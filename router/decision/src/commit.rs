@@ -47,6 +47,8 @@ pub(crate) struct Committer {
     policy: Policy,
     /// The front end sends the request to the prefill engine itself.
     transfers_kv: bool,
+    /// The engines that Envoy may try. 0 for other front ends.
+    envoy_choices: usize,
 }
 
 /// The inputs and the result of a decision, for its log lines and its report.
@@ -74,6 +76,11 @@ impl Committer {
             engine_request: EngineRequestRules::new(settings),
             policy: settings.policy,
             transfers_kv: settings.transfers_kv,
+            envoy_choices: if settings.is_behind_envoy {
+                settings.choices
+            } else {
+                0
+            },
         }
     }
 
@@ -91,6 +98,8 @@ impl Committer {
         let ScoredPromptWithEngines { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);
         let hop = cluster_hop(&request, &eligible, &choice.decode);
+        let is_confined = choice.decode.predicted.len() < self.envoy_choices
+            && has_engine_with_other_weights(&request, &eligible, &choice, &changes);
 
         // The front end gets the engines that it must talk to. The observer follows the others.
         let source = choice.take_source();
@@ -172,6 +181,7 @@ impl Committer {
             set_headers: changes.set_headers,
             remove_headers: changes.remove_headers,
             cluster_hop: Some(hop),
+            is_confined,
             observer,
         }
     }
@@ -281,6 +291,28 @@ fn transfers(
         path: request.parsed.path,
         prompt,
     }))
+}
+
+/// Whether an engine of the pool would answer the chosen engine's request with other weights.
+fn has_engine_with_other_weights(
+    request: &AdmittedRequest<'_>,
+    eligible: &EligibleEngines,
+    choice: &Choice,
+    changes: &EngineRequestEdits,
+) -> bool {
+    let requirements = &request.requirements;
+    let mistakes_name = |engine: &Engine| {
+        !engine.checks_names()
+            && (requirements.obstacle_at(engine).is_some()
+                || requirements.model_at(engine) != changes.engine_model)
+    };
+    let mistakes_cache = |engine: &Engine| {
+        let mut prefill = choice.prefill.iter();
+        prefill.any(|prefill| !engine.may_share_cache_with(prefill.engine()))
+    };
+
+    let mut engines = eligible.snapshot.engines.iter();
+    engines.any(|engine| mistakes_name(engine) || mistakes_cache(engine))
 }
 
 fn cluster_hop(

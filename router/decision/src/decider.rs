@@ -205,6 +205,7 @@ impl Decider {
         self.filter
             .absent_models
             .set_configured(settings.model_names.clone());
+        self.engines.set_aliases(settings.model_aliases.clone());
         self.admitter.reload(settings);
     }
 

@@ -12,6 +12,7 @@ mod capacity;
 mod clusters;
 mod demand;
 mod eligible_set;
+mod names;
 mod p2p_sources;
 mod rules;
 mod shortlist;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use router_cost::Policy;
 use router_monitor::{Engine, Engines};
 use router_openai::{Refused, RefusedKind};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use self::absent_models::AbsentModels;
 use self::capacity::CapacityCounter;
@@ -33,9 +34,10 @@ use crate::PickerSettings;
 use crate::admit::{AdmittedRequest, EligibleCaches, FreeCapacity, ModelAvailability, Supply};
 use crate::memory::PickerMemory;
 use crate::memory::multimodal::MultimodalItemIds;
-use crate::refusals::{model_away, no_endpoint};
+use crate::refusals::{model_at_peer, model_away, model_unlisted, no_endpoint};
 use crate::request::Requirements;
 
+pub use names::{engines_for_unread_name, unlisted_model};
 pub use p2p_sources::EngineConversationTotals;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use rules::keep_best;
@@ -58,6 +60,8 @@ impl Filter {
         engines: &Arc<Engines>,
         memory: &Arc<PickerMemory>,
     ) -> Self {
+        engines.set_aliases(settings.model_aliases.clone());
+
         Self {
             engines: Arc::clone(engines),
             memory: Arc::clone(memory),
@@ -80,13 +84,18 @@ impl Filter {
     ) -> Result<Shortlist<'a>, Refused> {
         let requirements = &request.requirements;
         let mut set = self.sets.get(&request.snapshot, requirements);
-        if set.sleep.asleep > 0 || set.may_be_new_adapter {
+        let may_list_soon =
+            |engine: &Arc<Engine>| requirements.is_in_subset(engine) && engine.may_list_soon();
+        let awaits_list =
+            set.refusal.is_some() && request.snapshot.engines.iter().any(may_list_soon);
+        if set.sleep.asleep > 0 || set.may_be_new_adapter || awaits_list {
             // The box keeps this rare future from enlarging that of every request.
-            Box::pin(self.ask_engines(request, &set)).await;
+            Box::pin(self.ask_engines(request, &set, awaits_list)).await;
             set = self.sets.get(&request.snapshot, requirements);
         }
 
-        let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)?;
+        let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)
+            .map_err(|refused| self.explained(refused, &requirements.model))?;
 
         shortlist.add_adapter_users(&request.parsed);
         shortlist.add_multimodal_recipients(
@@ -96,13 +105,21 @@ impl Filter {
         Ok(shortlist)
     }
 
-    /// Engines may have woken or loaded the model since their last poll. Scoring keeps at least half of the
+    /// Engines may have started, woken or loaded the model since their last poll. Scoring keeps at least half of the
     /// time that is left.
-    async fn ask_engines(&self, request: &AdmittedRequest<'_>, set: &EligibleSet) {
+    async fn ask_engines(
+        &self,
+        request: &AdmittedRequest<'_>,
+        set: &EligibleSet,
+        awaits_list: bool,
+    ) {
         let route = &request.route;
         let halfway = Instant::now() + route.deadline.saturating_duration_since(Instant::now()) / 2;
         let time_left = || halfway.saturating_duration_since(Instant::now());
 
+        if awaits_list {
+            let _ = timeout(time_left(), self.engines.relist(None)).await;
+        }
         if set.sleep.asleep > 0 {
             self.engines.find_woken(set.sleep, time_left()).await;
         }
@@ -111,6 +128,25 @@ impl Filter {
                 .look_for_adapter(request.model(), route.arrived, time_left())
                 .await;
         }
+    }
+
+    /// A model that no engine lists may be expected back, or may be in another cluster.
+    fn explained(&self, mut refused: Refused, model: &str) -> Refused {
+        if refused.kind != RefusedKind::UnknownModel {
+            return refused;
+        }
+
+        let snapshot = self.engines.current();
+        let mut peers = snapshot.peers.iter();
+        if let Some(peer) = peers.find(|peer| peer.lists(model) == Some(true)) {
+            return model_at_peer(model, peer);
+        }
+        if self.engines.away(model).is_some() {
+            refused = model_away(model);
+        } else if self.absent_models.is_unlisted(model) {
+            refused = model_unlisted(model);
+        }
+        refused
     }
 
     pub(crate) fn use_of(&self, engine: &Engine) -> EngineConversationTotals {
@@ -167,11 +203,18 @@ impl Supply for Filter {
     fn availability(&self, requirements: &Requirements) -> ModelAvailability {
         let snapshot = self.engines.of_pool(requirements.pool);
         let set = self.sets.get(&snapshot, requirements);
-        let Ok(list) = Shortlist::new(self, set, requirements, None) else {
-            return ModelAvailability::Expected;
+        let model = &requirements.model;
+        let list = match Shortlist::new(self, set, requirements, None) {
+            Ok(list) => list,
+            Err(refused)
+                if refused.kind == RefusedKind::UnknownModel
+                    && !self.absent_models.contains(model) =>
+            {
+                return ModelAvailability::Unknown;
+            }
+            Err(_) => return ModelAvailability::Expected,
         };
 
-        let model = &requirements.model;
         let has_model =
             |engine: &Arc<Engine>| engine.models().is_some() && !rules::lacks(engine, model);
         let serves = |engine: &Arc<Engine>| {

@@ -57,7 +57,7 @@ pub use decide::{
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
-pub use filter::EngineConversationTotals;
+pub use filter::{EngineConversationTotals, engines_for_unread_name, unlisted_model};
 pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{
     End, Prefill, RequestEvent, ResponseObserver, RoutingExplanation, can_transfer, needs_prefill,
@@ -66,13 +66,13 @@ pub use live::OtherPickerQueryClient;
 pub use memory::body_hash::BodyHash;
 pub use memory::fatal::{AllowedAttempt, FatalRequests};
 pub use needs::{ModelNeed, Role};
-pub use refusals::{model_away, no_prefill, unknown_model};
+pub use refusals::{model_at_peer, model_away, no_prefill, unknown_model};
 pub use request::model::REWRITE_HEADER;
 pub use request::prompt_hashes::names_conversation;
 pub use request::{
     ApiKeyRequestLimit, ClientOrigin, KnownClient, REGIONS_HEADER, Requirements, RouteRequest,
-    Subset, SubsetEntry, TokenPrompt, allowed, computes_nothing, reads_header,
-    unread_adapter_refusal,
+    Subset, SubsetEntry, TENANT_SALT_PREFIX, TENANT_WIDE_SALT_END, TokenPrompt, allowed,
+    computes_nothing, reads_header,
 };
 pub use scorer_client::{REPORT_INTERVAL, ScoreError, ScorerApi, ScorerRequest, Scorers};
 pub use settings::{

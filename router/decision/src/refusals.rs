@@ -1,6 +1,7 @@
 //! The refusals that several steps or front ends give, so that each has one wording.
 
 use router_discovery::PoolView;
+use router_monitor::Engine;
 use router_openai::{Refused, RefusedKind, truncated};
 
 pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
@@ -29,18 +30,46 @@ pub fn model_away(model: &str) -> Refused {
     Refused::new(RefusedKind::NoEndpoint, message)
 }
 
-pub(crate) fn served_names_awaited(model: &str) -> Refused {
-    let model = truncated(model);
+/// For a request that may not go to `peer`.
+#[must_use]
+pub fn model_at_peer(model: &str, peer: &Engine) -> Refused {
     let message = format!(
-        "no engine lists the model `{model}`, but an SGLang has not reported its served name at \
-         /server_info yet: try again"
+        "no engine for this request has the model `{}`, but the peer {} has: ask a picker there, \
+         or send the request to a gateway",
+        truncated(model),
+        peer.endpoint.name
     );
+    Refused::new(RefusedKind::UnknownModel, message)
+}
+
+/// For a model of the configuration.
+pub(crate) fn model_unlisted(model: &str) -> Refused {
+    let mut refused = model_away(model);
+    refused.message += ". If they list it under another name, add that to `models[].aliases`";
+    refused
+}
+
+/// `engine` may have the model, and has not said so.
+pub(crate) fn list_awaited(model: &str, engine: &Engine) -> Refused {
+    let cause = if !engine.awaits_list() {
+        "an SGLang has not reported its served name at /server_info yet: try again"
+    } else if engine.wants_key() {
+        "an engine lists its models only for its API key: put that into `epp.scrape.key_file`"
+    } else {
+        "an engine is down or has not listed its models yet: try again"
+    };
+
+    let model = truncated(model);
+    let message = format!("no engine is known to serve the model `{model}`, but {cause}");
     Refused::new(RefusedKind::NoEndpoint, message)
 }
 
 #[must_use]
 pub fn unknown_model(model: &str) -> Refused {
     let model = truncated(model);
-    let message = format!("the model `{model}` does not exist: GET /v1/models lists those that do");
+    let message = format!(
+        "the model `{model}` does not exist: GET /v1/models lists those that do, and \
+         `models[].aliases` or `epp.rewrites` gives them further names"
+    );
     Refused::new(RefusedKind::UnknownModel, message)
 }

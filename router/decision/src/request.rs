@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod engine_naming;
+mod mixed_adapters;
 pub(crate) mod model;
 pub(crate) mod prompt_hashes;
 mod requirements;
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 
 use self::model::{ResolvedModel, model_rules_matter, resolve};
 
-pub use engine_naming::unread_adapter_refusal;
+pub use mixed_adapters::{TENANT_SALT_PREFIX, TENANT_WIDE_SALT_END};
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};
@@ -121,11 +122,11 @@ impl<'a> ParsedRequest<'a> {
             None => ApiPath::Unknown,
         };
 
-        // SGLang's decode engine needs a prefill engine on these routes too.
+        // `/invocations` names a model. On both routes, SGLang's decode engine needs a prefill engine.
         let mut is_invocation = false;
         if sent_body.is_some()
-            && !view.prefill_endpoints.is_empty()
             && let Some(cloud_path) = ApiPath::of_cloud_route(&route.path)
+            && (cloud_path == ApiPath::Generate || !view.prefill_endpoints.is_empty())
         {
             path = cloud_path;
             is_invocation = cloud_path == ApiPath::Generate;

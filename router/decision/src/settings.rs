@@ -156,6 +156,9 @@ pub struct PickerSettings {
     /// From each name, alias and adapter of the section `models` to its model's name.
     #[serde(skip)]
     pub model_names: BTreeMap<String, String>,
+    /// The same without the adapters.
+    #[serde(skip)]
+    pub model_aliases: BTreeMap<String, String>,
     /// TLS towards scorers.
     #[serde(skip)]
     pub scorer_tls: ClientTlsPaths,
@@ -254,6 +257,7 @@ impl Default for PickerSettings {
             scrape: MonitorSettings::default(),
             serve: ServeSettings::default(),
             model_names: BTreeMap::new(),
+            model_aliases: BTreeMap::new(),
             scorer_tls: ClientTlsPaths::default(),
             scorer_token_file: None,
             name: String::new(),

@@ -106,6 +106,8 @@ impl Gateway {
         ready: impl Fn() -> bool + Send + Sync + 'static,
         settings: GatewaySettings,
     ) -> Self {
+        engines.expect_to_reach_engines();
+
         Self {
             stored: StoredObjectLocations::shared_with(decide.other_pickers()),
             decide,
@@ -449,7 +451,7 @@ impl Gateway {
             .subset(&mut request, allowed, location.engine())
             .await?;
         if *route != Route::Administration {
-            subset = self.with_unread_adapter(&request, subset).await?;
+            subset = self.with_unread_name(&request, subset).await?;
         }
         // With `gateway.administration`, clients rely on naming their model at a shared engine.
         let is_opened_by_key = *route == Route::Administration && !self.settings.administration;

@@ -20,8 +20,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use router_decision::{
-    AllowedAttempt, KvTransferPlan, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, model_away,
-    no_prefill,
+    AllowedAttempt, KvTransferPlan, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
 use router_openai::{Refused, RefusedKind, ResponseFault};
@@ -170,9 +169,9 @@ impl Gateway {
                 Some(routed.model.clone())
             };
             if let Some(model) = model
-                && self.is_model_away(&model, &answer.upstream.engine)
+                && let Some(refused) = self.refusal_of_name(&model, &answer)
             {
-                return Err(reported(model_away(&model), &mut routed));
+                return Err(reported(refused, &mut routed));
             }
         }
 
@@ -182,12 +181,6 @@ impl Gateway {
             return Err(reported(refused, &mut routed));
         }
         Ok((answer, routed))
-    }
-
-    /// Whether a 404 of `engine` means that the model's own engines have left or not started.
-    fn is_model_away(&self, model: &str, engine: &Engine) -> bool {
-        self.engines.away(model).is_some()
-            || (engine.lists(model) == Some(false) && self.decide.expects_model(model))
     }
 }
 
@@ -339,6 +332,15 @@ impl<'a> RetryingRequestSender<'a> {
         } = self.send_attempt(current, transfers).await;
         log_failure(path, side, &answered);
 
+        if let Ok(answer) = &mut answered
+            && answer.status == 400
+        {
+            Box::pin(self.mark_unknown_adapter(answer)).await;
+        }
+        // The engine has not noticed the end of a dead connection, and keeps the request's id.
+        let is_id_taken =
+            matches!(answered, Err(EngineError::Dead(_))) && Box::pin(self.has_request_id()).await;
+
         let engine = path.part(side);
         let prefill = transfers.as_mut().and_then(|all| all.prefill.as_mut());
         let prefill = prefill.filter(|_| side == PathSide::KvSource);
@@ -347,7 +349,7 @@ impl<'a> RetryingRequestSender<'a> {
             named_rank: prefill
                 .as_ref()
                 .map_or(current.names_rank, |prefill| prefill.rank.is_some()),
-            result: self.result_of(engine, &answered),
+            result: self.result_of(engine, &answered, is_id_taken),
         };
 
         self.learn_about(engine, &answered);
@@ -436,7 +438,12 @@ impl<'a> RetryingRequestSender<'a> {
     }
 
     /// Describes what came from `engine` in the terms of the rules.
-    fn result_of(&self, engine: &Engine, answered: &Answered) -> Result<ReplySummary, Failure> {
+    fn result_of(
+        &self,
+        engine: &Engine,
+        answered: &Answered,
+        is_id_taken: bool,
+    ) -> Result<ReplySummary, Failure> {
         match answered {
             Ok(answer) => Ok(ReplySummary {
                 status: answer.status,
@@ -448,6 +455,7 @@ impl<'a> RetryingRequestSender<'a> {
                 origin: origin_of(engine, answer),
             }),
             Err(EngineError::Connect(_)) => Err(Failure::Unreachable),
+            Err(EngineError::Dead(_)) if !is_id_taken => Err(Failure::Dead),
             Err(EngineError::TimedOut) => Err(Failure::TimedOut),
             Err(EngineError::Silent(limit)) => Err(Failure::Silent(*limit)),
             Err(EngineError::TransferWithdrawn(_)) => Err(Failure::TransferWithdrawn),

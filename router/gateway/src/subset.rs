@@ -6,16 +6,16 @@ mod named_model;
 pub(crate) mod search;
 pub(crate) mod stored;
 
-use router_decision::{Subset, SubsetEntry, model_away, unknown_model, unread_adapter_refusal};
+use router_decision::{Subset, SubsetEntry, engines_for_unread_name, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, PoolSnapshot};
-use router_openai::{Refused, RefusedKind, SteeringFields, names_model, truncated};
+use router_openai::{ApiPath, Refused, RefusedKind, SteeringFields, names_model, truncated};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;
 pub(crate) use named_model::unread_model;
-use named_model::{has_lora_path, models_beside_json};
+use named_model::{lora_path, models_beside_json};
 
 impl Gateway {
     /// The engines that may serve the request. The list is empty if all may. `object_engine` has the
@@ -33,48 +33,47 @@ impl Gateway {
             return Ok(vec![object_engine]);
         }
 
-        let is_read_by_decision = names_model(request.path.path());
-        if is_read_by_decision || self.has_same_models_everywhere() {
+        if is_read_by_decision(request.path.path()) || self.has_same_models_everywhere() {
             return Ok(Vec::new());
         }
         self.engines_for_unread_model(request).await
     }
 
-    /// Narrows `subset` for a route whose body the decision does not read. The name of an adapter stays as it
-    /// is there, so SGLang would answer with its base model.
-    pub(crate) async fn with_unread_adapter(
+    /// Narrows `subset` for a route whose body the decision does not read. The model's name stays as it is
+    /// there, and some engines would answer it with their base model.
+    pub(crate) async fn with_unread_name(
         &self,
         request: &EngineRequest,
         subset: Vec<EngineId>,
     ) -> Result<Vec<EngineId>, Refused> {
         let path = request.path.path();
-        if names_model(path) || !self.engines.has_seen_adapters() {
+        if is_read_by_decision(path) {
             return Ok(subset);
         }
-        let model = unread_model(request).await;
-        let Some(model) = model.filter(|model| self.engines.is_known_adapter(model)) else {
+        let Some(model) = unread_model(request).await else {
             return Ok(subset);
         };
 
-        let has_lora_path = has_lora_path(request).await;
+        let lora_path = lora_path(request).await;
         let snapshot = self.engines.current();
-        let mut engines = Vec::new();
-        let mut refusal = None;
-        for engine in snapshot
-            .destinations()
-            .filter(|engine| allows(&subset, engine))
-        {
-            match unread_adapter_refusal(engine, &model, path, has_lora_path) {
-                Some(refused) => refusal = Some(refused),
-                None => engines.push(engine.id),
-            }
+        let mut engines = Vec::from_iter(snapshot.destinations());
+        engines.retain(|engine| allows(&subset, engine) && request.clusters.allows(engine));
+
+        let judge = || engines_for_unread_name(&engines, &model, path, lora_path.as_deref());
+        let mut permitted = judge();
+        if permitted.is_err() && engines.iter().any(|engine| engine.may_list_soon()) {
+            self.engines.relist(None).await;
+            permitted = judge();
         }
 
-        match refusal {
-            Some(refused) if engines.is_empty() => Err(refused),
-            Some(_) => Ok(engines),
-            None => Ok(subset),
+        let permitted = permitted.map_err(|refused| match refused.kind {
+            RefusedKind::UnknownModel if self.is_expected(&model) => model_away(&model),
+            _ => refused,
+        })?;
+        if permitted.len() == engines.len() {
+            return Ok(subset);
         }
+        Ok(permitted.iter().map(|engine| engine.id).collect())
     }
 
     /// `subset` limits only the engines that answer. The decision knows which prefill engines have
@@ -115,6 +114,11 @@ impl Gateway {
         Ok(engines)
     }
 
+    /// Whether the model's engines have left or not started.
+    fn is_expected(&self, model: &str) -> bool {
+        self.engines.away(model).is_some() || self.decide.expects_model(model)
+    }
+
     fn has_same_models_everywhere(&self) -> bool {
         self.engines.same_models().is_some() && self.engines.current().peers.is_empty()
     }
@@ -130,14 +134,15 @@ impl Gateway {
         let snapshot = self.engines.current();
         let engines: Vec<_> = snapshot
             .destinations()
-            .filter(|engine| request.clusters.allows(engine) && engine.lists(&model) != Some(false))
+            .filter(|engine| {
+                request.clusters.allows(engine) && engine.has_model(&model) != Some(false)
+            })
             .map(|engine| engine.id)
             .collect();
 
         if engines.is_empty() && self.engines.away(&model).is_some() {
             return Err(model_away(&model));
         }
-        // An engine's own answer decides about a name that nobody lists.
         Ok(engines)
     }
 
@@ -248,15 +253,15 @@ impl Gateway {
             return Refused::new(RefusedKind::NoEndpoint, message);
         }
 
-        let is_expected =
-            |name: &str| self.engines.away(name).is_some() || self.decide.expects_model(name);
         let has_expected_target = |name: &str| {
             let targets = snapshot.view.targets_of(name);
-            targets.iter().any(|target| is_expected(&target.name))
+            targets.iter().any(|target| self.is_expected(&target.name))
         };
 
         match model {
-            Some(model) if is_expected(model) || has_expected_target(model) => model_away(model),
+            Some(model) if self.is_expected(model) || has_expected_target(model) => {
+                model_away(model)
+            }
             Some(model) => unknown_model(model),
             None => {
                 let message = "this API key may use only some models: name one";
@@ -287,6 +292,10 @@ fn engines_within(
 
     let engines = snapshot.destinations().filter(|engine| fits(engine));
     engines.map(|engine| engine.id).collect()
+}
+
+fn is_read_by_decision(path: &str) -> bool {
+    names_model(path) || ApiPath::of_cloud_route(path) == Some(ApiPath::Generate)
 }
 
 /// An empty subset allows every engine.

@@ -27,8 +27,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::drain::DrainTimes;
+pub(crate) use self::models::ListOutcome;
 use self::models::ListedModels;
-pub use self::models::is_unlisted_name_ambiguous;
 use self::named_prefill::UnusedPrefillDetector;
 use self::ranks::RankNumbering;
 pub use self::responses::KeepPollingGuard;
@@ -362,6 +362,7 @@ impl Engine {
         let has_restarted = before.is_some_and(|old| sample.follows_restart(old, was_refused))
             && (was_refused || !self.is_several_engines());
         let has_worked = before.is_some_and(|old| sample.shows_work_since(old));
+        let had_lmcache = before.is_some_and(|old| old.has_lmcache);
         let has_same_ranks = before.is_some_and(|old| sample.rank_numbers().eq(old.rank_numbers()));
 
         let sample = Arc::new(sample.after(before.filter(|_| !has_restarted)));
@@ -373,6 +374,9 @@ impl Engine {
         }
 
         if has_restarted {
+            if !was_refused {
+                self.outdate_list();
+            }
             self.restarted();
         } else if !has_same_ranks {
             *self.numbering.lock() = RankNumbering::after_change();
@@ -380,6 +384,9 @@ impl Engine {
             self.shared.description_changed();
         }
 
+        if sample.has_lmcache != had_lmcache {
+            self.shared.next_generation();
+        }
         self.note_cache(&sample);
         let mut process = self.process.lock();
         process.was_refused = false;

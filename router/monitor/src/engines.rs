@@ -167,8 +167,7 @@ impl Engines {
     /// model. An adapter that an operator has unloaded is not expected back.
     pub fn away(&self, model: &str) -> Option<bool> {
         let away = *self.away.lock().get(model)?;
-        let unloaded_at = self.shared.kept_adapters.borrow().unloaded_at(model);
-        let is_unloaded = !away.is_base && unloaded_at.is_some();
+        let is_unloaded = !away.is_base && self.shared.kept_adapters.borrow().is_unloaded(model);
         if is_unloaded || away.left_at.elapsed() >= AWAY_FOR {
             return None;
         }

@@ -8,16 +8,17 @@
 
 mod commands;
 mod loading;
+mod saved;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::commands::AdapterCommand;
 pub(crate) use self::loading::missing_adapter;
-use crate::adapter_names::LIST_AGE_MAX;
 use crate::{Engine, Engines};
 
 /// Beyond this, the oldest records go: first unloads, then unconfirmed loads.
@@ -26,11 +27,13 @@ const RECORDS_MAX: usize = 4_096;
 const RECORD_BYTES_MAX: usize = 2_048;
 /// A record from further in the future is ignored, so that a later command can always have a higher version.
 const CLOCK_SKEW_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+/// Lists of models are read every 2 s.
+const LIST_AGE_MAX: Duration = Duration::from_secs(3);
 /// How often the engines' lists of models are compared with the kept adapters.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An operator's last command for an adapter at the engines of one base model.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AdapterCommandRecord {
     /// Milliseconds since the Unix epoch, and above that of the record that it replaces. Records are ordered by
     /// this field first.
@@ -57,7 +60,8 @@ struct KeptAdapter {
     is_confirmed: bool,
     /// The number of its last change.
     change: u64,
-    changed_at: Instant,
+    /// Until then an engine's list may be older than the command.
+    newer_than_lists_until: Instant,
 }
 
 impl Engines {
@@ -111,17 +115,19 @@ impl Engines {
 }
 
 impl KeptAdapters {
-    /// Whether a command has loaded or unloaded the adapter.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.entries_of(name).next().is_some()
+    /// Whether the adapter was unloaded, and is kept for no base model.
+    pub(crate) fn is_unloaded(&self, name: &str) -> bool {
+        let mut entries = self.entries_of(name).peekable();
+        entries.peek().is_some() && entries.all(|kept| kept.record.path.is_none())
     }
 
-    /// When this picker has learned of the adapter's unload. `None` if it is kept for some base model.
-    pub(crate) fn unloaded_at(&self, name: &str) -> Option<Instant> {
-        if self.entries_of(name).any(|kept| kept.record.path.is_some()) {
-            return None;
-        }
-        self.entries_of(name).map(|kept| kept.changed_at).max()
+    /// An adapter that an engine lists long after its unload has been loaded again.
+    pub(crate) fn is_unloaded_from(&self, base_model: &str, name: &str, is_listed: bool) -> bool {
+        self.entries_of(name).any(|kept| {
+            kept.record.base_model == base_model
+                && kept.record.path.is_none()
+                && (!is_listed || Instant::now() < kept.newer_than_lists_until)
+        })
     }
 
     fn entries_of(&self, name: &str) -> impl Iterator<Item = &KeptAdapter> {
@@ -153,11 +159,12 @@ impl KeptAdapters {
         if record.path.is_none() {
             self.last_unload_at = Some(Instant::now());
         }
+        let age = Duration::from_millis(unix_time_ms().saturating_sub(record.version));
         let kept = KeptAdapter {
             record: Arc::new(record),
             is_confirmed,
             change: self.changes,
-            changed_at: Instant::now(),
+            newer_than_lists_until: Instant::now() + LIST_AGE_MAX.saturating_sub(age),
         };
         self.entries.insert(key, kept);
 

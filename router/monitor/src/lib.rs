@@ -16,12 +16,11 @@
 //! | `attempt` | one request at one engine, as evidence for its health |
 //! | `health` | whether an engine works, from the answers to queries and requests |
 //! | `paths` | whether a pair of engines, or one model of a peer, works |
-//! | `adapter_names` | the name under which an engine applies a LoRA adapter |
+//! | `model_names` | what a model's name in a request means at an engine |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `kept_adapters` | the LoRA adapters that engines get when they join or restart |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
-mod adapter_names;
 mod attempt;
 mod clusters;
 mod engine;
@@ -29,6 +28,7 @@ mod engines;
 mod health;
 mod kept_adapters;
 mod metrics;
+mod model_names;
 mod on_demand;
 mod paths;
 mod poll;
@@ -38,13 +38,12 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use adapter_names::AdapterAtEngine;
 pub use attempt::Attempt;
 pub use clusters::{
     AllowedClusters, ClusterLoad, ExtraLoadSignals, GATEWAYS_HEADER, GatewayChain, LoopError,
     MeanLoad, Peer, PickerSideClusterLoad,
 };
-pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard, is_unlisted_name_ambiguous};
+pub use engine::{DrainTimes, Engine, EngineId, KeepPollingGuard};
 pub use engines::{
     AdminCallResults, AdminCallTargets, EngineAdminCallResult, Engines, EnginesByHashKey,
     NoSuchEngine, PoolSnapshot, ScrapeStats,
@@ -52,6 +51,7 @@ pub use engines::{
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptProfile};
 pub use kept_adapters::AdapterCommandRecord;
 pub use metrics::{EngineMetricsSample, LocalCacheTotals, ServedTotals, UnusableMetricsReason};
+pub use model_names::{NameAtEngine, SGLANG_DEFAULT_MODEL};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};
 pub use poll::{AsleepAwakeEngineCounts, InFlightLoadSource, SampleExchange};
 pub use settings::{MonitorSettings, ScrapeSettingsError};

@@ -75,6 +75,9 @@ impl Engines {
     /// Queries the engines until the future is dropped. Continues with the last view if the pool's
     /// source stops.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        self.shared.is_polled.store(true, Relaxed);
+        self.shared.next_generation();
+
         Box::pin(async move {
             tokio::join!(
                 self.poll_each_engine(),
@@ -184,6 +187,9 @@ impl Engine {
                     process.forget_served_name();
                 }
                 drop(process);
+                if is_refused {
+                    self.outdate_list();
+                }
                 self.note_tls_error(error);
 
                 // A gateway or a peer that has closed its port still finishes its requests.

@@ -105,6 +105,8 @@ pub enum RefusedKind {
     TtftObjective,
     /// Several engines have died with this request, one after another.
     FatalRequest,
+    /// The engines would not answer this request with the model that it means.
+    UnusableModel,
 }
 
 /// Status, `code`, `type`, and the value of [`DROP_REASON`].
@@ -112,7 +114,7 @@ type RefusalCodes = (u16, &'static str, &'static str, Option<&'static str>);
 
 impl RefusedKind {
     /// Every kind, in the order of the declaration: counters are indexed by it.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::BadRequest,
         Self::TooLarge,
         Self::Saturated,
@@ -132,6 +134,7 @@ impl RefusedKind {
         Self::LoopDetected,
         Self::TtftObjective,
         Self::FatalRequest,
+        Self::UnusableModel,
     ];
 
     const fn codes(self) -> RefusalCodes {
@@ -141,6 +144,7 @@ impl RefusedKind {
         const STOPPING: Option<&str> = Some("rejected-shutting-down");
         match self {
             Self::BadRequest => (400, "bad_request", CLIENT, None),
+            Self::UnusableModel => (400, "model_not_usable", CLIENT, None),
             Self::TooLarge => (413, "too_large", CLIENT, None),
             Self::HeadersTooLarge => (431, "headers_too_large", CLIENT, None),
             Self::Saturated => (429, "saturated", "rate_limit_error", SATURATED),
@@ -262,6 +266,9 @@ impl From<Refused> for Failure {
             RefusedKind::BadRequest => {
                 return Self::of_field(FailureKind::InvalidArgument, "input", refused.message);
             }
+            RefusedKind::UnusableModel => {
+                return Self::of_field(FailureKind::InvalidArgument, "model", refused.message);
+            }
             RefusedKind::UnknownModel => {
                 return Self::of_field(FailureKind::NotFound, "model", refused.message);
             }
@@ -290,7 +297,7 @@ mod tests {
         let statuses = RefusedKind::ALL.map(RefusedKind::status);
         let expected = [
             400, 413, 429, 503, 503, 503, 500, 431, 503, 401, 403, 404, 502, 504, 412, 204, 508,
-            429, 400,
+            429, 400, 400,
         ];
         assert_eq!(statuses, expected);
     }

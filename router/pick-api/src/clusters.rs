@@ -2,7 +2,7 @@
 //! and has no API key for a peer cluster, so `Pick` returns only this cluster's engines.
 
 use proto_api::{Failure, FailureKind};
-use router_decision::{REGIONS_HEADER, Routed};
+use router_decision::{REGIONS_HEADER, Routed, model_at_peer};
 use router_discovery::is_region;
 use router_monitor::AllowedClusters;
 use router_openai::truncated;
@@ -67,12 +67,11 @@ impl PickHandler {
         Err(Failure::of_field(kind, "regions", message))
     }
 
-    /// A name that no engine here lists usually goes to any engine, because it may be an alias. If a peer
-    /// lists it, the engine would refuse it or answer with another model.
+    /// A name that no engine here lists may be an adapter that an engine loads. If a peer lists it, it is none.
     pub(crate) fn check_model_is_here(&self, routed: &Routed) -> Result<(), Failure> {
         let model = &routed.model;
         let chosen = &routed.endpoints[0];
-        if chosen.lists(model) != Some(false) || chosen.loads_on_demand(model) {
+        if chosen.has_model(model) != Some(false) || chosen.loads_on_demand(model) {
             return Ok(());
         }
 
@@ -81,13 +80,6 @@ impl PickHandler {
         let Some(peer) = peers.find(|peer| peer.lists(model) == Some(true)) else {
             return Ok(());
         };
-
-        let message = format!(
-            "no engine for this request has the model `{}`, but the peer {} has: ask a picker there, \
-             or send the request to a gateway",
-            truncated(model),
-            peer.endpoint.name
-        );
-        Err(Failure::of_field(FailureKind::NotFound, "model", message))
+        Err(model_at_peer(model, peer).into())
     }
 }

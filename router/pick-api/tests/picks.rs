@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use common_engine::ModelList;
 use futures::FutureExt;
@@ -161,7 +161,9 @@ async fn pick_names_an_adapter_as_its_engine_takes_it() {
     }
 
     world.engines.take_adapter_record(AdapterCommandRecord {
+        version: UNIX_EPOCH.elapsed().unwrap().as_millis() as u64,
         name: "sql".to_owned(),
+        base_model: "q".to_owned(),
         ..AdapterCommandRecord::default()
     });
     let unloaded = v1::PickRequest {
@@ -456,7 +458,7 @@ async fn invalid_batch_pick_names_the_field_and_adds_no_load() {
 #[tokio::test(start_paused = true)]
 async fn model_comes_from_the_field_then_the_body_then_the_engine() {
     let world = World::new(&ENGINES[..1], |_| {}).await;
-    let listed = ModelList::read(br#"{"data": [{"id": "listed"}]}"#);
+    let listed = ModelList::read(br#"{"data": [{"id": "listed", "owned_by": "vllm"}]}"#);
     world.engines.current().engines[0].listed(listed.unwrap());
     let chat = || Input::Chat(r#"{"model": "body", "messages": []}"#.into());
 
@@ -546,13 +548,11 @@ async fn a_model_that_only_a_peer_has_gets_no_engine() {
     assert!(refused.message.contains("ohio"), "{}", refused.message);
     assert_eq!(world.load(), [].into());
 
-    for model in ["near", "alias"] {
-        let request = v1::PickRequest {
-            model: model.to_owned(),
-            ..tokens(0..9)
-        };
-        assert_eq!(first(&world.pick(request).await), ENGINES[0]);
-    }
+    let request = v1::PickRequest {
+        model: "near".to_owned(),
+        ..tokens(0..9)
+    };
+    assert_eq!(first(&world.pick(request).await), ENGINES[0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -121,6 +121,7 @@ impl Config {
     pub fn picker(&self) -> PickerSettings {
         PickerSettings {
             model_names: models::names(&self.models),
+            model_aliases: models::aliases(&self.models),
             ..self.epp.clone()
         }
     }

@@ -202,8 +202,19 @@ impl HubSection {
 pub(crate) fn names(models: &[ModelSection]) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     for model in models {
-        let adapters = model.adapters.iter().map(|adapter| &adapter.name);
-        for name in adapters.chain(&model.aliases).chain([&model.name]) {
+        for adapter in &model.adapters {
+            names.insert(adapter.name.clone(), model.name.clone());
+        }
+    }
+    names.extend(aliases(models));
+    names
+}
+
+/// From each name and alias to its model's name.
+pub(crate) fn aliases(models: &[ModelSection]) -> BTreeMap<String, String> {
+    let mut names = BTreeMap::new();
+    for model in models {
+        for name in model.aliases.iter().chain([&model.name]) {
             names.insert(name.clone(), model.name.clone());
         }
     }

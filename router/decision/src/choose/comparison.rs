@@ -36,7 +36,7 @@ pub(super) struct Comparison<'a> {
     sources: P2pSources<'a>,
     drained: &'a [Arc<Engine>],
     /// The engines that must be sent another name for the request's model.
-    renaming: Vec<EngineId>,
+    renaming: hashbrown::HashMap<EngineId, String>,
 }
 
 /// The candidates of one comparison. A target and its candidate have the same position.
@@ -82,8 +82,7 @@ impl<'a> Comparison<'a> {
             .eligible
             .decode
             .iter()
-            .filter(|engine| request.requirements.model_at(engine).is_some())
-            .map(|engine| engine.id)
+            .filter_map(|engine| Some((engine.id, request.requirements.model_at(engine)?)))
             .collect();
 
         Self {
@@ -421,10 +420,8 @@ impl<'a> Comparison<'a> {
         };
 
         // Envoy and the callers of `Pick` send one body to all fallbacks.
-        let is_renamed =
-            |position: usize| self.renaming.contains(&table.targets[position].engine.id);
-        let takes_same_name =
-            |position: &usize| is_renamed(*position) == is_renamed(selection.ranked[0]);
+        let name_at = |position: usize| self.renaming.get(&table.targets[position].engine.id);
+        let takes_same_name = |position: &usize| name_at(*position) == name_at(selection.ranked[0]);
 
         let mut predicted: Vec<(Arc<Engine>, Option<u32>)> = Vec::new();
         for position in selection.ranked.iter().copied().filter(takes_same_name) {

@@ -3,8 +3,8 @@
 //! A source that does not answer delays the request by 30 s. So a source is skipped if its port refuses
 //! connections, or if the fetching engine itself may be the one that listens there.
 //!
-//! A source of another version must produce the same tokens for the prefix. A source with another model
-//! path is used only while no other healthy engine has the path of the fetching engine.
+//! A source of another version must produce the same tokens for the prefix. A source whose weights are
+//! only likely to match is used while no other healthy engine has those of the fetching engine.
 //!
 //! vLLM 0.32 can fail its next handshake with a source that was frozen or has restarted. The
 //! gateway then retries without a source after 8 s.

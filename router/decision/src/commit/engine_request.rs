@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use common_engine::EngineKind;
-use router_monitor::{AdapterAtEngine, Engine};
+use router_monitor::{Engine, NameAtEngine};
 use router_openai::{ApiPath, steering_in};
 
 use crate::admit::AdmittedRequest;
@@ -99,9 +99,9 @@ impl EngineRequestRules {
         };
         others.iter().any(|other| {
             matches!(
-                other.adapter_for(sent_model),
-                Some(AdapterAtEngine::Qualified(_))
-            )
+                other.resolve_name(sent_model),
+                NameAtEngine::SglangAdapter { .. } | NameAtEngine::Foreign
+            ) && other.kind() == Some(EngineKind::Sglang)
         })
     }
 

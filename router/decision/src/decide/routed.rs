@@ -52,6 +52,8 @@ pub struct Routed {
     pub remove_headers: Vec<&'static str>,
     /// Also set without peers, because one may appear before a retry. `None`: no peer gets the request.
     pub cluster_hop: Option<ClusterHop>,
+    /// Other engines than `endpoints` would answer this body with other weights. Only set behind Envoy.
+    pub is_confined: bool,
     pub observer: Box<dyn ResponseObserver>,
 }
 
@@ -73,9 +75,20 @@ impl Routed {
         (served != requested).then(|| ModelNameRestorer::new(served, requested))
     }
 
-    /// For a proxy that sends the same headers to every fallback. A peer is then no fallback, because
-    /// it needs its own key. The fallbacks of a peer are engines of this cluster.
-    pub fn fix_headers(&mut self) {
+    /// For Envoy, which sends the same request to each of its `choices`, and then to any engine that it knows.
+    /// The endpoints repeat where no other engine may get the request.
+    pub fn fix_destinations(&mut self, choices: usize) {
+        self.fix_headers();
+
+        if self.is_confined && self.endpoints.len() < choices {
+            let repeated = self.endpoints.iter().cycle().take(choices);
+            self.endpoints = repeated.cloned().collect();
+        }
+    }
+
+    /// A peer is no fallback, because it needs its own key. The fallbacks of a peer are engines of this cluster,
+    /// unless they would get that key.
+    fn fix_headers(&mut self) {
         let (Some(hop), Some(first)) = (&self.cluster_hop, self.endpoints.first().cloned()) else {
             return;
         };
@@ -89,9 +102,9 @@ impl Routed {
         self.remove_headers.push(REGIONS_HEADER);
         if peer.key().is_some() {
             self.remove_headers.push("x-api-key");
-        }
-
-        if self.endpoints.len() == 1 {
+            self.endpoints.truncate(1);
+            self.is_confined = true;
+        } else if self.endpoints.len() == 1 {
             self.endpoints.extend(hop.local_fallback.clone());
         }
     }

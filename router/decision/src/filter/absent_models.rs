@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use common_engine::EngineKind;
 use router_monitor::{Engine, Engines};
 
 use super::rules;
@@ -47,8 +46,10 @@ impl AbsentModels {
 
         let snapshot = self.engines.current();
         let mut engines = snapshot.engines.iter().filter(|engine| !engine.is_worker());
-        self.engines.away(name) == Some(true)
-            || engines.all(|engine| is_other(engine, model, &configured))
+        let lacks_model = |engine: &Arc<Engine>| {
+            names_of(model, &configured).all(|name| rules::lacks(engine, name))
+        };
+        self.engines.away(name) == Some(true) || engines.all(lacks_model)
     }
 
     /// The names of the configured models that are [unlisted](Self::is_unlisted). Engines may know only some of a
@@ -68,8 +69,7 @@ impl AbsentModels {
         names
     }
 
-    /// Whether the model is configured, and no engine that answers lists any of its names. An engine that takes
-    /// every name may still serve it.
+    /// Whether the model is configured, and no engine that answers lists any of its names.
     pub(crate) fn is_unlisted(&self, name: &str) -> bool {
         let configured = self.configured.load();
         let Some(model) = configured.get(name) else {
@@ -91,19 +91,6 @@ impl AbsentModels {
         let configured = self.configured.load();
         configured.get(name).map_or(name, String::as_str).to_owned()
     }
-}
-
-/// Whether an engine surely has another model. Most kinds answer under any name, and may list their model
-/// by a path that the configuration does not know.
-fn is_other(engine: &Engine, model: &str, configured: &ModelNames) -> bool {
-    let lists_configured = || {
-        configured
-            .keys()
-            .any(|name| engine.lists(name) == Some(true))
-    };
-
-    names_of(model, configured).all(|name| rules::lacks(engine, name))
-        && (engine.kind() == Some(EngineKind::Vllm) || lists_configured())
 }
 
 fn names_of<'a>(model: &'a str, configured: &'a ModelNames) -> impl Iterator<Item = &'a String> {

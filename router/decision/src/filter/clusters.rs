@@ -69,6 +69,7 @@ impl ClusterFilter {
                 fitness_of_own(engines, &requirements.model).max(ClusterFitness::Failing)
             }
             Ok(engines) => fitness_of_own(engines, &requirements.model),
+            Err(refused) if refused.kind == RefusedKind::UnknownModel => ClusterFitness::Unlisted,
             Err(_) => ClusterFitness::Failing,
         };
         let mut peers: Vec<_> = peers

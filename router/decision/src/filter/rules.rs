@@ -5,8 +5,7 @@
 //! - A constraint, such as a required label, holds even if it leaves no engine. It goes into
 //!   [`Requirements::permits`], and the top of `request/requirements.rs` has the steps.
 //! - A preference is a step of [`decode_engines`] that calls [`keep_best`], and so never leaves none.
-//!   Lists of models are such hints: they may cost a cache hit, but never a request, once the engines
-//!   have told their names.
+//!   The list of models of an engine that checks names is such a hint.
 //!
 //! A rule learns about the request from [`Requirements`] only. It must not read an engine's load, which
 //! is a cost: large pools cache the result, and notice only changes of members, health tiers, models
@@ -17,12 +16,12 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use router_monitor::{
     AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
-    is_unlisted_name_ambiguous,
 };
 use router_openai::{Refused, RefusedKind};
 
+use super::names;
 use crate::needs_prefill;
-use crate::refusals::{model_away, no_endpoint, served_names_awaited};
+use crate::refusals::{model_away, no_endpoint};
 use crate::request::{Purpose, Requirements};
 
 /// Those of `engines` that the request may touch at all, in the same order.
@@ -43,21 +42,23 @@ pub(super) fn decode_engines<'a>(
     snapshot: &'a PoolSnapshot,
     requirements: &Requirements,
 ) -> Result<Vec<&'a Arc<Engine>>, Refused> {
-    let mut eligible = permitted(&snapshot.engines, requirements);
-    if eligible.len() < snapshot.engines.len() {
-        check_model_has_engine(&eligible, snapshot, requirements)?;
-    }
-    if eligible.is_empty() {
+    let mut in_subset = Vec::from_iter(&snapshot.engines);
+    in_subset.retain(|engine| requirements.is_in_subset(engine));
+    if in_subset.is_empty() {
         return Err(no_endpoint(&snapshot.view));
     }
 
-    eligible.retain(|engine| !engine.is_worker());
-    if eligible.is_empty() {
+    in_subset.retain(|engine| !engine.is_worker());
+    if in_subset.is_empty() {
         let message = "only workers of engines on several nodes are ready: see `kvatlas pool`";
         return Err(Refused::new(RefusedKind::NoEndpoint, message));
     }
 
-    keep_serving_model(&mut eligible, monitor, &requirements.model)?;
+    let mut eligible = in_subset.clone();
+    eligible.retain(|engine| requirements.permits(engine));
+    names::check(&in_subset, &eligible, requirements)?;
+
+    keep_serving_model(&mut eligible, monitor, requirements)?;
     keep_best(&mut eligible, Engine::has_unlisted_role);
     keep_paired(&mut eligible, snapshot, requirements);
     keep_healthiest(&mut eligible, requirements.purpose)?;
@@ -79,11 +80,11 @@ pub(super) fn prefill_engines<'a>(
         engine.health_tier() == HealthTier::Healthy && !awaits_probe
     });
 
-    // A name that no engine lists may be an alias, which prefill engines know as well as the others.
+    // A name that no engine lists may be an adapter, which prefill engines load as well as the others.
     let model = &requirements.model;
     let all_lack_model = keep_best(&mut eligible, |engine| lacks(engine, model)) == Some(true);
-    let lists_model = |engine: &Arc<Engine>| engine.lists(model) == Some(true);
-    if all_lack_model && snapshot.engines.iter().any(lists_model) {
+    let has_model = |engine: &Arc<Engine>| engine.has_model(model) == Some(true);
+    if all_lack_model && snapshot.engines.iter().any(has_model) {
         eligible.clear();
     }
 
@@ -130,12 +131,11 @@ fn keep_paired(
 
     let mut is_unpaired = HashMap::new();
     keep_best(engines, |decode| {
-        let weights = decode.weights();
-        if !weights.has_name() || !needs_prefill(decode) {
+        if !needs_prefill(decode) {
             return false;
         }
         *is_unpaired
-            .entry((weights, decode.has_known_weights()))
+            .entry((decode.weights(), decode.has_known_weights()))
             .or_insert_with(|| !has_partner(decode, snapshot, requirements))
     });
 }
@@ -147,32 +147,13 @@ fn keep_known_weights(engines: &mut Vec<&Arc<Engine>>, snapshot: &PoolSnapshot) 
     }
 }
 
-/// Refuses a request whose model's engines cannot apply its adapter or its salt. An engine of another model must
-/// not get the request instead, because some kinds answer under any name.
-fn check_model_has_engine(
-    permitted: &[&Arc<Engine>],
-    snapshot: &PoolSnapshot,
-    requirements: &Requirements,
-) -> Result<(), Refused> {
-    let model = &requirements.model;
-    if permitted.iter().any(|engine| !lacks(engine, model)) {
-        return Ok(());
-    }
-
-    let obstacle = snapshot
-        .engines
-        .iter()
-        .filter(|engine| permitted.is_empty() || engine.lists(model) == Some(true))
-        .find_map(|engine| requirements.obstacle_at(engine));
-    obstacle.map_or(Ok(()), Err)
-}
-
 /// Drops the engines whose list lacks the model, unless that leaves none that is likely to serve it.
 fn keep_serving_model(
     engines: &mut Vec<&Arc<Engine>>,
     monitor: &Engines,
-    model: &str,
+    requirements: &Requirements,
 ) -> Result<(), Refused> {
+    let model = &requirements.model;
     let all_list_model = || {
         let shared_list = monitor.same_models();
         shared_list.is_some_and(|list| list.find(model).is_some())
@@ -181,16 +162,7 @@ fn keep_serving_model(
         return Ok(());
     }
 
-    // SGLang answers under any name, and the engines of this model may still list a path.
-    if engines
-        .iter()
-        .all(|engine| engine.lists(model) != Some(true))
-        && is_unlisted_name_ambiguous(engines)
-    {
-        return Err(served_names_awaited(model));
-    }
-
-    let is_likely = |engine: &&Arc<Engine>| match engine.lists(model) {
+    let is_likely = |engine: &&Arc<Engine>| match engine.has_model(model) {
         Some(is_listed) => is_listed || engine.loads_on_demand(model),
         None => engine.health_tier() < HealthTier::LastResort,
     };
@@ -198,11 +170,14 @@ fn keep_serving_model(
         // That engine may have unloaded the model since.
         keep_best(engines, |engine| lacks(engine, model));
     } else if monitor.away(model) == Some(true) {
-        // Some kinds of engine would answer with another model.
         return Err(model_away(model));
-    } else if let Some((base, _adapter)) = model.split_once(':') {
-        // SGLang ignores the base model's name, and another model may have an adapter of this name.
-        keep_best(engines, |engine| !engine.lists_as_base(base));
+    } else if requirements.means_default_model() {
+        keep_best(engines, Engine::checks_names);
+    } else if model.contains(':') {
+        keep_best(engines, |engine| {
+            let models = engine.models();
+            models.is_none_or(|models| models.adapter_in(model).is_none())
+        });
     }
     Ok(())
 }
@@ -252,7 +227,7 @@ pub(super) fn context_length(engine: &Engine, model: &str) -> u32 {
 
 /// Whether the engine has a list of models without this one, and would not load it on demand.
 pub(super) fn lacks(engine: &Engine, model: &str) -> bool {
-    engine.lists(model) == Some(false) && !engine.loads_on_demand(model)
+    engine.has_model(model) == Some(false) && !engine.loads_on_demand(model)
 }
 
 /// How many engines for the request sleep, of any role, and how many of the `eligible` ones are awake.

@@ -16,7 +16,7 @@ use router_openai::{ApiPath, Headers, RESERVE, Refused};
 
 use crate::request::engine_naming::EngineNaming;
 use crate::request::salt_gaps::RouteWithSaltGap;
-use crate::request::{AddressSet, ParsedRequest};
+use crate::request::{AddressSet, ParsedRequest, mixed_adapters};
 use crate::{ISOLATION_HEADER, RouteRequest};
 
 /// The regions in which a request may be served, with commas between them. If the header stands
@@ -44,6 +44,7 @@ pub struct Requirements {
     pub(crate) model: String,
     engine_naming: EngineNaming,
     salt_gap: Option<RouteWithSaltGap>,
+    lacks_own_salt: bool,
     subset: AddressSet,
     pub(crate) clusters: AllowedClusters,
     pub(crate) purpose: Purpose,
@@ -75,12 +76,32 @@ impl Requirements {
             model: parsed.target_model().to_owned(),
             engine_naming: EngineNaming::of(route, parsed),
             salt_gap: RouteWithSaltGap::of(route),
+            lacks_own_salt: mixed_adapters::lacks_own_salt(route, parsed),
             subset: AddressSet::of(&route.subset),
             clusters: allowed_clusters(&route.headers),
             purpose: purpose(&route.path, parsed.path),
             skips_prefill: false,
             has_fallback_model: false,
         }
+    }
+
+    /// For a body that no decision reads.
+    pub(crate) fn of_unread(path: &str, model: &str, lora_path: Option<&str>) -> Self {
+        Self {
+            model: model.to_owned(),
+            engine_naming: EngineNaming::with_fixed_body(path, model, lora_path),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_in_subset(&self, engine: &Engine) -> bool {
+        self.subset.contains(engine.id.address)
+    }
+
+    /// Whether the request means whichever base model its engine has.
+    #[must_use]
+    pub fn means_default_model(&self) -> bool {
+        self.engine_naming.means_default(&self.model)
     }
 
     /// `None` if the request is not limited to a subset of the engines.
@@ -96,7 +117,7 @@ impl Requirements {
     /// so `filter/clusters.rs` checks them.
     #[must_use]
     pub fn permits(&self, engine: &Engine) -> bool {
-        self.subset.contains(engine.id.address)
+        self.is_in_subset(engine)
             && self
                 .engine_naming
                 .obstacle_at(engine, &self.model)
@@ -104,6 +125,11 @@ impl Requirements {
             && !self
                 .salt_gap
                 .is_some_and(|route| route.drops_salt_at(engine))
+            && !self.mixes_adapters_at(engine)
+    }
+
+    fn mixes_adapters_at(&self, engine: &Engine) -> bool {
+        self.lacks_own_salt && mixed_adapters::is_mixed_at(engine, &self.model)
     }
 
     /// The name that a permitted engine must be sent, if it differs from the target model's.
@@ -112,10 +138,13 @@ impl Requirements {
         self.engine_naming.name_at(engine, &self.model)
     }
 
-    /// Why the engine cannot apply the request's adapter or its salt.
+    /// Why the engine would not apply the request's model or its salt.
     pub(crate) fn obstacle_at(&self, engine: &Engine) -> Option<Refused> {
         if let Some(obstacle) = self.engine_naming.obstacle_at(engine, &self.model) {
-            return Some(obstacle.refusal(&self.model));
+            return Some(obstacle.refusal(&self.model, engine));
+        }
+        if self.mixes_adapters_at(engine) {
+            return Some(mixed_adapters::refusal(&self.model));
         }
 
         let route = self.salt_gap.filter(|route| route.drops_salt_at(engine))?;
@@ -129,6 +158,7 @@ impl Requirements {
             model,
             engine_naming: _,
             salt_gap: _,
+            lacks_own_salt: _,
             subset,
             clusters,
             purpose: _,

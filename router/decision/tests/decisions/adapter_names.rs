@@ -1,7 +1,7 @@
 //! The name of a LoRA adapter, for the front ends that send one body to all fallbacks.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use router_decision::{PickerSettings, Routed, Scorers};
 use router_discovery::Strategy;
@@ -22,6 +22,16 @@ fn list_adapter(picker: &Picker, addresses: &[&str], owner: &str) {
     let models = format!(r#"{{"id": "q", "owned_by": "{owner}"}}, {{"id": "sql", "parent": "q"}}"#);
     for address in addresses {
         picker.lists(address, &models);
+    }
+}
+
+fn unload_from(base_model: &str, age: Duration) -> AdapterCommandRecord {
+    let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    AdapterCommandRecord {
+        version: time.saturating_sub(age).as_millis() as u64,
+        name: "sql".to_owned(),
+        base_model: base_model.to_owned(),
+        ..AdapterCommandRecord::default()
     }
 }
 
@@ -107,6 +117,8 @@ async fn adapter_request_avoids_sglang_behind_a_proxy_that_keeps_the_body() {
 #[tokio::test]
 async fn adapter_request_avoids_an_engine_that_has_not_answered_yet() {
     let picker = Picker::new(pool(Strategy::LoadOnly, &[VLLM[0], SGLANG[0]]), &[]);
+    // A list is awaited only by a monitor that has been started.
+    drop(Arc::clone(&picker.engines).run());
     list_adapter(&picker, &VLLM[..1], "vllm");
 
     let open = route_chats(&picker, CHAT).await;
@@ -125,7 +137,7 @@ async fn adapter_request_that_sglang_cannot_serve_reaches_no_other_model() {
 
     let routed = picker.route(post("/v1/responses", SQL)).await;
 
-    assert_eq!(routed.err().unwrap().kind, RefusedKind::BadRequest);
+    assert_eq!(routed.err().unwrap().kind, RefusedKind::UnusableModel);
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,13 +161,13 @@ async fn adapter_that_is_unloaded_while_its_request_is_scored_is_refused() {
     let view = pool(Strategy::Tracking(Default::default()), &SGLANG[..1]);
     let picker = Picker::asking(view, scorers, PickerSettings::default());
     list_adapter(&picker, &SGLANG[..1], "sglang");
+    picker.engine(SGLANG[0]).identified(Default::default());
 
     let unload = async {
         sleep(Duration::from_millis(1)).await;
-        picker.engines.take_adapter_record(AdapterCommandRecord {
-            name: "sql".to_owned(),
-            ..AdapterCommandRecord::default()
-        });
+        picker
+            .engines
+            .take_adapter_record(unload_from("q", Duration::ZERO));
         picker.lists(SGLANG[0], r#"{"id": "q", "owned_by": "sglang"}"#);
     };
     let (routed, ()) = tokio::join!(picker.route(post(CHAT, SQL)), unload);
@@ -168,10 +180,9 @@ async fn another_pickers_unload_overrules_sglangs_list_until_that_is_newer() {
     let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG[..1]), &[]);
     list_adapter(&picker, &SGLANG[..1], "sglang");
 
-    picker.engines.take_adapter_record(AdapterCommandRecord {
-        name: "sql".to_owned(),
-        ..AdapterCommandRecord::default()
-    });
+    picker
+        .engines
+        .take_adapter_record(unload_from("q", Duration::ZERO));
     let at_once = picker.route(post(CHAT, SQL)).await;
     sleep(Duration::from_secs(4)).await;
     let still_listed = picker.route(post(CHAT, SQL)).await;
@@ -183,7 +194,8 @@ async fn another_pickers_unload_overrules_sglangs_list_until_that_is_newer() {
 #[tokio::test]
 async fn adapter_of_one_base_model_does_not_answer_for_another() {
     let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG), &[]);
-    picker.lists(SGLANG[0], r#"{"id": "other", "owned_by": "sglang"}"#);
+    let other = r#"{"id": "other", "owned_by": "sglang"}, {"id": "lint", "parent": "other"}"#;
+    picker.lists(SGLANG[0], other);
     list_adapter(&picker, &SGLANG[1..], "sglang");
     for address in SGLANG {
         picker.engine(address).identified(Default::default());
@@ -192,5 +204,64 @@ async fn adapter_of_one_base_model_does_not_answer_for_another() {
     for number in 0..20 {
         let chat = format!(r#"{{"model":"other:sql","prompt":"{number}"}}"#);
         assert_eq!(picker.first(post(CHAT, &chat)).await, SGLANG[0]);
+    }
+}
+
+#[tokio::test]
+async fn unload_that_is_old_or_of_another_base_model_does_not_overrule_a_list() {
+    for unload in [
+        unload_from("q", Duration::from_secs(60)),
+        unload_from("other", Duration::ZERO),
+    ] {
+        let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG[..1]), &[]);
+        list_adapter(&picker, &SGLANG[..1], "sglang");
+
+        picker.engines.take_adapter_record(unload);
+
+        assert_eq!(picker.first(post(CHAT, SQL)).await, SGLANG[0]);
+    }
+}
+
+#[tokio::test]
+async fn request_without_a_name_or_for_default_needs_a_pool_with_one_base_model() {
+    for body in ["{}", r#"{"model":"default"}"#, r#"{"model":"default:sql"}"#] {
+        let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG), &[]);
+        list_adapter(&picker, &SGLANG, "sglang");
+        assert!(picker.route(post(CHAT, body)).await.is_ok(), "{body}");
+
+        picker.lists(SGLANG[0], r#"{"id": "other", "owned_by": "sglang"}"#);
+        for address in SGLANG {
+            picker.engine(address).identified(Default::default());
+        }
+        let refused = picker.route(post(CHAT, body)).await.err().unwrap();
+        assert_eq!(refused.kind, RefusedKind::UnusableModel, "{body}");
+    }
+}
+
+fn behind_envoy() -> PickerSettings {
+    PickerSettings {
+        is_behind_envoy: true,
+        choices: 3,
+        ..PickerSettings::default()
+    }
+}
+
+async fn envoys_destinations(picker: &Picker) -> Vec<String> {
+    let mut routed = picker.route(post(CHAT, SQL)).await.unwrap();
+    routed.fix_destinations(3);
+    routed.endpoints.iter().map(ToString::to_string).collect()
+}
+
+#[tokio::test]
+async fn envoy_retries_at_the_same_engine_if_another_would_answer_with_its_own_model() {
+    for (other_kind, tries) in [("sglang", 3), ("vllm", 1)] {
+        let picker = Picker::with(pool(Strategy::LoadOnly, &SGLANG[..2]), &[], behind_envoy());
+        list_adapter(&picker, &SGLANG[..1], "sglang");
+        picker.lists(
+            SGLANG[1],
+            &format!(r#"{{"id": "other", "owned_by": "{other_kind}"}}"#),
+        );
+
+        assert_eq!(envoys_destinations(&picker).await, vec![SGLANG[0]; tries]);
     }
 }

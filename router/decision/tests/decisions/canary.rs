@@ -84,8 +84,12 @@ async fn a_target_gets_its_share_once_an_engine_lists_it() {
 async fn canary_split_leaves_requests_for_other_models_alone() {
     let picker = splitting(&json!({"v1": 1}), PickerSettings::default());
     assert_eq!(
-        target(&picker, post("/generate", r#"{"text": "a"}"#)).await,
-        ""
+        target(
+            &picker,
+            post("/generate", r#"{"model": "v2", "text": "a"}"#)
+        )
+        .await,
+        "v2"
     );
 
     let mut steered = chat();

@@ -12,6 +12,7 @@ mod in_process;
 mod incomplete;
 mod large_pools;
 mod live_view;
+mod mixed_adapters;
 mod multimodal;
 mod objective;
 mod outcomes;

@@ -130,7 +130,7 @@ async fn priority_replaces_the_clients_own_if_the_setting_says_so() {
         (true, Sglang, "/generate", true, Some(r#"{"priority":5}"#)),
         (true, Ollama, "/api/chat", true, None),
         (true, Sglang, "/v1/tokenize", true, None),
-        (true, Vllm, "/invocations", true, None),
+        (true, Vllm, "/invocations", true, for_vllm),
         (false, Sglang, "/generate", false, None),
     ] {
         let settings = PickerSettings {

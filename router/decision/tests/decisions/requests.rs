@@ -274,7 +274,12 @@ async fn routing_prefers_engines_that_list_the_model_with_enough_context() {
 
     let view = pool(Strategy::LoadOnly, &[short, long]);
     picker.view.send_replace(std::sync::Arc::new(view));
-    assert!(picker.route(ask("never-listed", 9)).await.is_ok());
+    let unknown = picker
+        .route(ask("never-listed", 9))
+        .await
+        .err()
+        .expect("refused");
+    assert_eq!(unknown.kind, RefusedKind::UnknownModel);
     assert_eq!(picker.engines.away("m"), None);
     let away = picker.route(ask("y", 9)).await.err().expect("refused");
     assert_eq!(away.kind, RefusedKind::NoEndpoint);

@@ -117,11 +117,14 @@ async fn the_only_engine_of_a_revision_is_found_in_a_large_pool() {
 }
 
 #[tokio::test]
-async fn prefill_pairing_falls_back_across_model_paths_but_not_revisions() {
+async fn engines_with_different_paths_are_paired_only_under_an_equal_label() {
     for transfers_kv in [false, true] {
-        for (prefill, decode, is_paired) in
-            [(HERE, THERE, true), (HERE, NEW, true), (OLD, NEW, false)]
-        {
+        for (prefill, decode, is_paired) in [
+            (HERE, THERE, false),
+            (HERE, NEW, false),
+            (("new", "/here"), NEW, true),
+            (OLD, NEW, false),
+        ] {
             let vllm = fleet(EngineKind::Vllm, transfers_kv, &[prefill], &[decode]);
             let routed = vllm.route(chat()).await.unwrap();
             assert_eq!(prefill_engine(&vllm, &routed).is_some(), is_paired);
@@ -135,9 +138,9 @@ async fn prefill_pairing_falls_back_across_model_paths_but_not_revisions() {
 #[tokio::test]
 async fn a_decode_engine_that_joins_waits_for_its_first_check() {
     let picker = fleet(EngineKind::Sglang, true, &[HERE], &[HERE, THERE]);
-    picker
-        .engine("10.0.0.1:8000")
-        .identified(EngineIdentity::default());
+    for address in ["10.0.0.1:8000", "10.0.1.1:8000"] {
+        picker.engine(address).identified(EngineIdentity::default());
+    }
     assert_pairs_match(&picker).await;
 }
 

@@ -134,8 +134,9 @@ async fn kv_fetch_uses_only_sources_with_the_best_matching_model_weights() {
     for (weights, is_named) in [
         (&[OLD, OLD][..], true),
         (&[OLD, NEW][..], false),
-        (&[HERE, THERE][..], true),
-        (&[HERE, THERE, THERE][..], false),
+        (&[HERE, THERE][..], false),
+        (&[("new", "/here"), NEW][..], true),
+        (&[("new", "/here"), NEW, NEW][..], false),
     ] {
         let mut view = view(&[], &[]);
         view.endpoints = endpoints(0, "", weights);

@@ -221,7 +221,7 @@ impl StreamDriver {
             return Event::Decided(Err(Refused::new(RefusedKind::Internal, message)));
         }
 
-        routed.fix_headers();
+        routed.fix_destinations(self.context.settings.destinations_max);
         let model_name = routed.model_name_restorer();
         self.context.stats.routed.inc();
 

@@ -131,6 +131,7 @@ pub(crate) fn routed_to(endpoint: &str, call_log: &Arc<CallLog>) -> Routed {
         client_model: None,
         engine_model: None,
         cluster_hop: None,
+        is_confined: false,
         observer: call_log.observer(),
     }
 }

@@ -121,7 +121,7 @@ impl Gateway {
         // An engine that wants another key still answers a preflight request.
         for method in [Method::GET, Method::OPTIONS] {
             let request = || self.policy_request(&method, origin);
-            let Ok(answer) = upstream.send(request, &self.settings).await else {
+            let Ok(answer) = upstream.send(request, async { true }, &self.settings).await else {
                 return;
             };
 

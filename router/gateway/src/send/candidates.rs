@@ -271,19 +271,24 @@ impl RetryingRequestSender<'_> {
         }
 
         match status {
-            404 if !refuser_has_model => self.with_other_base_model(),
+            404 if !refuser_has_model => self.that_may_load_model(),
             400 => self.with_longer_context(refuser),
             _ => Candidates::new(),
         }
     }
 
-    /// An engine with another base model may load the requested name on demand.
-    fn with_other_base_model(&self) -> Candidates {
+    /// An engine with another base model may load the requested name on demand. An SGLang may be the only one that
+    /// has had an adapter, and have evicted it.
+    fn that_may_load_model(&self) -> Candidates {
+        if self.routed.requirements.means_default_model() {
+            return Candidates::new();
+        }
+
         let base_model = |engine: &Engine| Some(engine.models()?.base_models().next()?.id.clone());
         let tried_models = Vec::from_iter(self.refusers.iter().map(|engine| base_model(engine)));
 
         self.untried(HealthTier::Degraded, |engine| {
-            !tried_models.contains(&base_model(engine))
+            !tried_models.contains(&base_model(engine)) || !engine.checks_names()
         })
     }
 
@@ -323,7 +328,7 @@ impl RetryingRequestSender<'_> {
         if self.routed.model.is_empty() {
             return None;
         }
-        engine.lists(&self.routed.model)
+        engine.has_model(&self.routed.model)
     }
 }
 

@@ -1,16 +1,63 @@
 //! Gives each attempt the name that its engine needs for the request's model. The decision has done so for
-//! its first choice, but a retry may reach another kind of engine.
+//! its first choice, but a retry may reach another kind of engine. Also finds the answers that refuse a name.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::CONTENT_ENCODING;
-use router_decision::KvTransferPlan;
-use router_monitor::Engine;
+use hyper::body::Body;
+use memchr::memmem::find;
+use router_decision::{KvTransferPlan, model_away, unlisted_model};
+use router_monitor::{Engine, NameAtEngine};
 use router_openai::{BodyFields, Refused, RefusedKind, parse_body};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::RetryingRequestSender;
+use super::upstream::EngineAnswer;
+use crate::gateway::Gateway;
+
+/// In the body of SGLang's status 400, which goes on to list all its adapters.
+const NEVER_LOADED: &[u8] = b"LoRA adapter that has never been loaded";
+
+/// An error's body follows its head at once.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Gateway {
+    /// What the client gets in place of an answer that counts as 404. `None` if it gets the answer.
+    pub(super) fn refusal_of_name(&self, model: &str, answer: &EngineAnswer) -> Option<Refused> {
+        let lacks_model = answer.upstream.engine.has_model(model) == Some(false);
+        if self.engines.away(model).is_some() || (lacks_model && self.decide.expects_model(model)) {
+            return Some(model_away(model));
+        }
+
+        let refused = unlisted_model(self.engines.current().engines.iter(), model);
+        let may_be_listed_soon = lacks_model && refused.kind != RefusedKind::UnknownModel;
+        (may_be_listed_soon || answer.response.status() == 400).then_some(refused)
+    }
+}
 
 impl RetryingRequestSender<'_> {
+    /// Lets SGLang's refusal of an adapter that it never had count as 404.
+    pub(super) async fn mark_unknown_adapter(&self, answer: &mut EngineAnswer) {
+        let is_unlisted = matches!(
+            answer.upstream.engine.resolve_name(&self.routed.model),
+            NameAtEngine::SglangAdapter {
+                is_listed: false,
+                ..
+            }
+        );
+        if !is_unlisted {
+            return;
+        }
+
+        if answer.opening.is_empty() && !answer.response.body().is_end_stream() {
+            let _ = timeout(ERROR_BODY_TIMEOUT, answer.read_piece()).await;
+        }
+        if find(&answer.opening, NEVER_LOADED).is_some() {
+            answer.status = 404;
+        }
+    }
+
     pub(super) async fn name_model_for(
         &mut self,
         engine: &Engine,

@@ -95,7 +95,10 @@ impl RetryingRequestSender<'_> {
         let upstream = self.gateway.upstreams.of(engine);
         let request = || self.plain_request(current, sendings.fetch_add(1, Relaxed));
         let mut answer = if self.may_send_twice(engine) {
-            upstream.send(request, settings).await?
+            // An engine that has read the first copy would refuse the second for its id.
+            let may_repeat =
+                async { !(self.can_leave(engine) && Box::pin(self.has_request_id()).await) };
+            upstream.send(request, may_repeat, settings).await?
         } else {
             Box::pin(upstream.send_once(request(), settings)).await?
         };

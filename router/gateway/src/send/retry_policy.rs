@@ -7,6 +7,7 @@
 //! | what happens | the part | then |
 //! |---|---|---|
 //! | no connection, no answer, 5xx, busy, 401 for the gateway's key | that engine is ruled out | another path |
+//! | the connection dies in silence | that engine goes last, once | another path, or a new connection |
 //! | a peer's gateway answers so, or refuses by its own settings | that cluster is ruled out | another path |
 //! | 5xx or no answer from SGLang's pair | both engines are suspect | another path |
 //! | a transfer to vLLM fails | the KV source is left out | the same engine gets the plain body |
@@ -35,6 +36,8 @@ pub(super) const REACHED_MAX: usize = 3;
 /// failed path. [`PathHealthRating`] is on the same scale.
 const REPORTER: u32 = 2;
 const BYSTANDER: u32 = 1;
+/// An engine that may still compute the request comes after all others that work.
+const HAS_LOST_COPY: u32 = PathHealthRating::Degraded as u32 + 1;
 
 /// An engine, or one address of a peer.
 pub(super) trait Destination: Clone + PartialEq {
@@ -365,6 +368,7 @@ impl<E: Destination> RetryPolicy<E> {
             _ => RetryAction::OtherPath,
         };
 
+        let part = path.part(report.side);
         let is_pair = matches!(path.kv_source, Some((KvSourceKind::NeededPrefill, _)));
         let verdict = match meaning {
             AttemptResultKind::Failed(status) if is_pair => {
@@ -375,12 +379,18 @@ impl<E: Destination> RetryPolicy<E> {
                 self.suspect_pair(path, report.side);
                 AttemptHealthVerdict::PathSuspect(PathFault::NoAnswer)
             }
+            AttemptResultKind::NoAnswer(Failure::Dead)
+                if !self.suspicions.contains(&(part.clone(), HAS_LOST_COPY)) =>
+            {
+                self.suspicions.push((part.clone(), HAS_LOST_COPY));
+                meaning.verdict_on_engine()
+            }
             _ if report.is_from_peer() => {
                 self.answered_peers.push(path.engine.clone());
                 meaning.verdict_on_peer()
             }
             _ => {
-                self.ruled_out.push(path.part(report.side).clone());
+                self.ruled_out.push(part.clone());
                 meaning.verdict_on_engine()
             }
         };

@@ -102,7 +102,7 @@ impl RetryingRequestSender<'_> {
         let failed = |error| Box::new(Err(error));
         async move {
             let mut answer = upstream
-                .send(|| request.clone(), &settings)
+                .send(|| request.clone(), async { true }, &settings)
                 .await
                 .map_err(failed)?;
             if answer.status != 200 {

@@ -158,29 +158,34 @@ impl Upstreams {
 }
 
 impl Upstream {
-    /// Sends a request, and repeats it once if the idle connection was closing or dead.
+    /// Sends a request, and repeats it once if the idle connection was closing and `may_repeat` agrees. Any
+    /// other repeat is left to the retry policy.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: impl Fn() -> Request<Full<Bytes>>,
+        may_repeat: impl Future<Output = bool>,
         settings: &GatewaySettings,
     ) -> Result<EngineAnswer, EngineError> {
         // A connection that ends later than the connect timeout has delivered the request.
         let sent_at = Instant::now();
-        let was_unusable = |error: &EngineError| match error {
-            EngineError::Ended(_) => sent_at.elapsed() < settings.connect_timeout,
-            EngineError::Dead(_) => true,
-            _ => false,
+        let was_closing = |error: &EngineError| {
+            matches!(error, EngineError::Ended(_)) && sent_at.elapsed() < settings.connect_timeout
         };
 
         // The request may be what has ended the engine's process, so its first error counts.
         let connect = |first_error: Option<EngineError>| async move {
+            let first_error = match first_error {
+                Some(error) if !Box::pin(may_repeat).await => return Err(error),
+                error => error,
+            };
+
             // The box keeps the handshakes from enlarging the future of every request.
             let connected = Box::pin(self.connect(settings.connect_timeout)).await;
             connected.map_err(|error| first_error.unwrap_or(error))
         };
 
         let send = |connection| self.send_on(connection, request(), settings);
-        send_or_reconnect(self.idle_connection(), send, was_unusable, connect).await
+        send_or_reconnect(self.idle_connection(), send, was_closing, connect).await
     }
 
     /// For a request that must be sent neither twice nor late.
@@ -252,7 +257,6 @@ mod tests {
     use router_discovery::{PoolEndpoint, PoolView};
     use router_monitor::{Engines, MonitorSettings};
     use socket2::SockRef;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
     use tokio_util::either::Either;
@@ -284,26 +288,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_on_a_dead_idle_connection_is_repeated_on_a_new_one() {
+    async fn request_on_a_dead_idle_connection_is_left_to_the_retry_policy() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let upstream = upstream_with_idle_connection(&listener).await;
         let _never_read = listener.accept().await.unwrap();
-        tokio::spawn(async move {
-            let (mut second, _) = listener.accept().await.unwrap();
-            second.read_exact(&mut vec![0; BODY_BYTES]).await.unwrap();
-            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
-            second.write_all(answer).await.unwrap();
-            std::future::pending::<()>().await;
-        });
+        let second_connection = listener.accept();
 
-        // A connection that ends within this time would count as closing.
-        let settings = GatewaySettings {
-            connect_timeout: Duration::from_millis(200),
-            ..GatewaySettings::default()
-        };
         let request = || Request::new(Full::from(vec![0; BODY_BYTES]));
-        let answer = upstream.send(request, &settings).await.unwrap();
+        let settings = GatewaySettings::default();
+        let answered = tokio::select! {
+            answered = upstream.send(request, async { true }, &settings) => answered,
+            _ = second_connection => panic!("the request was repeated"),
+        };
 
-        assert_eq!(answer.status, 200);
+        assert!(matches!(answered, Err(EngineError::Dead(_))));
     }
 }

@@ -6,7 +6,6 @@ use http::header::CONTENT_TYPE;
 use memchr::memmem::{find, find_iter};
 use router_openai::parse_body;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use crate::request::EngineRequest;
 
@@ -36,17 +35,15 @@ fn model_in_json(body: &[u8]) -> Option<String> {
     serde_json::from_slice::<Named>(body).ok()?.model
 }
 
-/// Whether the body selects an adapter by SGLang's own field.
-pub(super) async fn has_lora_path(request: &EngineRequest) -> bool {
+/// The adapter that SGLang's own field selects.
+pub(super) async fn lora_path(request: &EngineRequest) -> Option<String> {
     #[derive(Deserialize)]
     struct WithAdapter {
-        lora_path: Option<IgnoredAny>,
+        lora_path: Option<String>,
     }
 
-    let has_field = |body: &[u8]| {
-        serde_json::from_slice(body).is_ok_and(|body: WithAdapter| body.lora_path.is_some())
-    };
-    parse_body(&request.body, has_field).await
+    let field = |body: &[u8]| serde_json::from_slice::<WithAdapter>(body).ok()?.lora_path;
+    parse_body(&request.body, field).await
 }
 
 /// The models that the query and a form name.

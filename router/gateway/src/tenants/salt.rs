@@ -1,18 +1,15 @@
 //! Gives each tenant's prompts a `cache_salt` that no other client can send.
 //!
-//! A tenant's salt is [`PREFIX`] and a hash of the tenant and the client's own salt. Anybody else's salt with
+//! A tenant's salt is a prefix and a hash of the tenant and the client's own salt. Anybody else's salt with
 //! that prefix is hashed again, with its API key. So a tenant's salt need not be secret.
 
-use router_decision::computes_nothing;
+use router_decision::{TENANT_SALT_PREFIX, TENANT_WIDE_SALT_END, computes_nothing};
 use router_openai::{ApiPath, Refused, RefusedKind, is_object, names_model, with_member};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{api_segments, hash_of};
 use crate::admit::path::Route;
-
-/// vLLM takes at most 128 characters, without `@`, `/` and `\`.
-const PREFIX: &str = "kvatlas-tenant-";
 
 /// Limits the hashing for one request, and the growth of its body.
 const FIELD_BYTES_MAX: usize = 64 << 10;
@@ -109,12 +106,22 @@ fn parse(json: &str) -> Result<Salts, Refused> {
 fn salt_for_engine(sender: Sender<'_>, sent: &str) -> String {
     let hash = match sender {
         Sender::Tenant(name) => hash_of(&[b"salt", name.as_bytes(), sent.as_bytes()]),
-        Sender::Key(digest) if sent.starts_with(PREFIX) => {
+        Sender::Key(digest) if sent.starts_with(TENANT_SALT_PREFIX) => {
             hash_of(&[b"foreign salt", digest, sent.as_bytes()])
         }
         Sender::Key(_) => return sent.to_owned(),
     };
-    format!("{PREFIX}{hash:032x}")
+
+    let is_tenant_wide = match sender {
+        Sender::Tenant(_) => sent.is_empty(),
+        Sender::Key(_) => sent.ends_with(TENANT_WIDE_SALT_END),
+    };
+    let end = if is_tenant_wide {
+        TENANT_WIDE_SALT_END
+    } else {
+        ""
+    };
+    format!("{TENANT_SALT_PREFIX}{hash:032x}{end}")
 }
 
 #[cfg(test)]
@@ -125,7 +132,7 @@ mod tests {
     fn tenant_salt_is_the_same_in_every_release() {
         assert_eq!(
             salt_for_engine(Sender::Tenant("support"), ""),
-            "kvatlas-tenant-e4a0b29248c2779b8d8f4bd12627da7a"
+            "kvatlas-tenant-e4a0b29248c2779b8d8f4bd12627da7a-all"
         );
     }
 

@@ -8,7 +8,8 @@
 //! ```
 //! A seed fixes the fleet, the traffic and the faults, but not the router's jitter and tie-breaks.
 //! `queues` has the scenarios of overload, and `streams` those of engines that are lost in mid-response.
-//! `churn` has engines that fail again and again, and `fatal` has requests that kill them.
+//! `churn` has engines that fail again and again, and `fatal` has requests that kill them. `names` checks
+//! which weights answer.
 
 mod churn;
 mod client;
@@ -20,6 +21,7 @@ mod fixed;
 mod fleet;
 mod inference;
 mod invariants;
+mod names;
 mod network;
 mod queues;
 mod recordings;

@@ -248,6 +248,7 @@ async fn a_queued_stream_that_no_engine_serves_ends_with_an_error_event() {
         let site = Site::start(GatewaySettings::default()).await;
         let client = site.send(CHAT, "queued, and failed at the second").await;
         site.list(listed);
+        sleep(Duration::from_millis(10)).await;
         site.engines[0].set_state(state);
 
         let answer = read_to_end(client, 19).await;

@@ -10,14 +10,16 @@ use flate2::write::GzEncoder;
 use http::Request;
 use router_decision::PickerSettings;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::Engine;
+use router_monitor::{Engine, NameAtEngine};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::fleet::{Site, eventually};
 use crate::peers::CHAT;
-use crate::world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, pool_of, until_end};
+use crate::world::{
+    PATIENCE, ReceivedRequest, TestEngine, TestGateway, nobody, pool_of, until_end,
+};
 
 const SQL: &str = r#"{"model":"sql"}"#;
 /// Enough for both engines of a pool to be chosen.
@@ -87,7 +89,11 @@ impl LoraState {
         };
         Some(match self.weights_for(path, &body) {
             Some(weights) => (200, json!({"model": body["model"], "weights": weights})),
-            None => (404, json!({})),
+            None if self.kind == EngineKind::Vllm => (404, json!({})),
+            None => (
+                400,
+                json!({"message": "Got LoRA adapter that has never been loaded: x"}),
+            ),
         })
     }
 
@@ -219,7 +225,7 @@ async fn adapter_requests_avoid_sglang_on_routes_where_it_would_use_the_base_mod
     let ([_vllm, sglang], mixed) = mixed_pool().await;
     let only_sglang = gateway_before(&[&sglang]).await;
 
-    for route in ["POST /v1/responses", "POST /generate", "POST /invocations"] {
+    for route in ["POST /v1/responses", "POST /generate", "POST /encode"] {
         for number in 0..CHATS {
             let body = new_chat("sql", number);
             assert_by_adapter(&mixed.ask(route, "", &body).await, "sql");
@@ -241,13 +247,14 @@ async fn adapter_requests_avoid_sglang_on_routes_where_it_would_use_the_base_mod
 }
 
 #[tokio::test]
-async fn sglang_keeps_its_aliases_and_its_own_ways_to_name_an_adapter() {
+async fn sglang_keeps_its_default_name_and_its_own_ways_to_name_an_adapter() {
     let sglang = LoraEngine::start(EngineKind::Sglang).await;
     let gateway = gateway_before(&[&sglang]).await;
 
     for (route, body) in [
         (CHAT, r#"{"model":"default"}"#),
         (CHAT, r#"{"model":"q:sql"}"#),
+        (CHAT, r#"{"model":"default:sql"}"#),
         ("POST /generate", r#"{"model":"sql","lora_path":"sql"}"#),
         ("POST /invocations", r#"{"model":"sql","lora_path":"sql"}"#),
         ("POST /invocations", r#"{"model":"q:sql"}"#),
@@ -269,14 +276,52 @@ async fn sglang_keeps_its_aliases_and_its_own_ways_to_name_an_adapter() {
 }
 
 #[tokio::test]
-async fn adapter_that_sglang_has_evicted_is_still_named_to_it() {
+async fn adapter_that_sglang_has_evicted_answers_at_a_gateway_that_has_never_seen_it() {
     let sglang = LoraEngine::start(EngineKind::Sglang).await;
-    let gateway = gateway_before(&[&sglang]).await;
-
     sglang.state.has_adapter.store(false, Relaxed);
-    eventually(async || gateway.engines.listing("sql").is_empty()).await;
+    let gateway = gateway_before(&[&sglang]).await;
+    assert!(gateway.engines.listing("sql").is_empty());
 
     assert_by_adapter(&gateway.ask(CHAT, "", SQL).await, "sql");
+}
+
+#[tokio::test]
+async fn unknown_name_gets_404_at_sglang_and_503_while_an_engine_has_not_listed_its_models() {
+    let sglang = LoraEngine::start(EngineKind::Sglang).await;
+    let listed = gateway_before(&[&sglang]).await;
+    let with_one_down = TestGateway::without_scorer(&[sglang.server.address, nobody()]).await;
+
+    for route in [CHAT, "POST /v1/responses", "POST /v1/audio/speech"] {
+        let refused = listed.ask(route, "", r#"{"model":"code"}"#).await;
+        assert!(refused.starts_with("HTTP/1.1 404"), "{route}: {refused}");
+        assert!(refused.contains("models[].aliases"), "{route}: {refused}");
+
+        let refused = with_one_down.ask(route, "", r#"{"model":"code"}"#).await;
+        assert!(refused.starts_with("HTTP/1.1 503"), "{route}: {refused}");
+    }
+}
+
+#[tokio::test]
+async fn engine_that_lists_only_for_its_key_serves_a_client_that_has_it() {
+    async fn respond(mut asked: ReceivedRequest) {
+        let status = if asked.head.contains("sk-engine") {
+            200
+        } else {
+            401
+        };
+        let list = r#"{"data":[{"id":"q","owned_by":"sglang"}]}"#;
+        asked.answer(status, CLOSE, list).await;
+    }
+    let sglang = TestEngine::start("", respond).await;
+    let gateway = TestGateway::without_scorer(&[sglang.address]).await;
+
+    let refused = gateway.chat().await;
+    let key = "authorization: Bearer sk-engine\r\n";
+    let answer = gateway.ask(CHAT, key, r#"{"model":"q"}"#).await;
+
+    assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
+    assert!(refused.contains("epp.scrape.key_file"), "{refused}");
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 #[tokio::test]
@@ -397,5 +442,8 @@ async fn peer_gets_the_clients_name_for_an_adapter() {
 
     let snapshot = site.gateway.engines.current();
     assert_eq!(snapshot.peers[0].kind(), Some(EngineKind::Sglang));
-    assert_eq!(snapshot.peers[0].adapter_for("sql"), None);
+    assert_eq!(
+        snapshot.peers[0].resolve_name("sql"),
+        NameAtEngine::Unchanged
+    );
 }

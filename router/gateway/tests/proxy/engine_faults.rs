@@ -137,6 +137,10 @@ async fn unlisted_model_is_tried_at_an_engine_of_each_base_model() {
 
     let q = TestEngine::start("q", unknown).await;
     let loads_it = TestEngine::start("z", good).await;
+    for (engine, model) in [(&q, "q"), (&loads_it, "z")] {
+        let list = format!(r#"{{"data":[{{"id":"{model}","owned_by":"vllm"}}]}}"#);
+        engine.route("/v1/models", 200, &list);
+    }
     let body = r#"{"model":"on-demand"}"#;
 
     for (engines, end) in [

@@ -37,6 +37,7 @@ fn last_head(engine: &TestEngine) -> String {
 #[tokio::test]
 async fn control_headers_count_only_for_a_trusted_client_without_attributes() {
     let engine = TestEngine::start("q", good).await;
+    engine.route("/v1/models", 200, r#"{"data":[{"id":"q"},{"id":"other"}]}"#);
     let steering = "x-prefiller-host-port: 192.0.2.1:1\r\nx-override-bootstrap-host: 192.0.2.1\r\n\
                     x-llm-d-inference-objective: 192.0.2.1\r\nx-vllm-priority: -5\r\n\
                     x-llm-d-model-name-rewrite: other\r\n";

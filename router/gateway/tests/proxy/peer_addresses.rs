@@ -5,13 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_decision::{Decide, PickerSettings, RouteRequest, Routed, Subset};
+use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Routed, Scorers, Subset};
 use router_discovery::PoolView;
+use router_gateway::Keys;
 use router_openai::{Headers, Refused};
 use tokio::time::Instant;
 
 use crate::fleet::{Site, eventually};
-use crate::peers::{mock_peer, peer};
+use crate::peers::{cluster, file, mock_peer, peer};
 use crate::world::{PATIENCE, TestEngine, nobody, view_of};
 
 /// The lowest address comes first.
@@ -26,8 +27,12 @@ async fn addresses(name: &str, count: usize) -> Vec<(&str, SocketAddr)> {
 }
 
 async fn decide(site: &Site, prompt: &str) -> Result<Routed, Refused> {
+    site.decider.decide(completion(prompt)).await
+}
+
+fn completion(prompt: &str) -> RouteRequest {
     let arrived = Instant::now();
-    let request = RouteRequest {
+    RouteRequest {
         request_id: String::new(),
         path: "/v1/completions".to_owned(),
         headers: Headers::default(),
@@ -37,8 +42,7 @@ async fn decide(site: &Site, prompt: &str) -> Result<Routed, Refused> {
         client: None,
         arrived,
         deadline: arrived + PATIENCE,
-    };
-    site.decider.decide(request).await
+    }
 }
 
 #[tokio::test]
@@ -118,5 +122,32 @@ async fn drained_peer_address_does_not_count_requests_sent_to_other_addresses() 
         let snapshot = site.gateway.engines.current();
         assert_eq!(site.decider.own_in_flight(&snapshot.drained[0]), 0);
         assert_eq!(site.decider.own_in_flight(&snapshot.peers[0]), 1);
+    }
+}
+
+#[tokio::test]
+async fn envoy_falls_back_from_a_peer_to_an_engine_only_without_the_peers_key() {
+    let key = file("sk-of-ohio");
+    let ohio = addresses("ohio", 1).await[0].1;
+    let engine = TestEngine::start("far", crate::good).await;
+
+    for (key_file, fallback) in [(None, engine.address), (Some(key.path()), ohio)] {
+        let peers = vec![peer("ohio", ohio, None, key_file)];
+        let gateway = cluster(None, &[engine.address], peers, Keys::default()).await;
+        let scorers = Arc::new(Scorers::start(PickerSettings::default()));
+        let decider = Decider::new(
+            Arc::clone(&gateway.engines),
+            scorers,
+            PickerSettings::default(),
+        );
+
+        // As the decision has it if the engine is the busier one.
+        let mut routed = decider.decide(completion("")).await.unwrap();
+        let pool = gateway.engines.current();
+        routed.endpoints = [&pool.peers[0], &pool.engines[0]].map(Arc::clone).into();
+        routed.fix_destinations(2);
+
+        let destinations = Vec::from_iter(routed.endpoints.iter().map(|it| it.id.address));
+        assert_eq!(destinations, [ohio, fallback]);
     }
 }

@@ -79,9 +79,10 @@ async fn gateway_listed_as_an_endpoint_obeys_the_regions_and_hop_headers() {
     let front = cluster(Some("eu"), &[inner.address], Vec::new(), Keys::default()).await;
 
     for header in ["x-kvatlas-regions: eu\r\n", "x-kvatlas-hop: 0\r\n"] {
-        front.ask(CHAT, header, FAR).await;
+        let refused = front.ask(CHAT, header, FAR).await;
+        assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
     }
-    assert_eq!([near.count(), far.count()], [2, 0]);
+    assert_eq!([near.count(), far.count()], [0, 0]);
 
     front.ask(CHAT, "", FAR).await;
     assert_eq!(far.count(), 1);

@@ -105,7 +105,7 @@ async fn request_goes_to_the_peer_with_its_model_over_at_most_one_hop() {
     second
         .ask(CHAT, "x-kvatlas-hop: 0\r\n", r#"{"model":"far"}"#)
         .await;
-    assert_eq!([near.count(), middle.count(), far.count()], [0, 2, 0]);
+    assert_eq!([near.count(), middle.count(), far.count()], [0, 1, 0]);
 
     second.ask(CHAT, "", r#"{"model":"far"}"#).await;
     assert_eq!(far.count(), 1);

@@ -56,6 +56,7 @@ impl Decide for InOrder {
             client_model: None,
             engine_model: None,
             cluster_hop: None,
+            is_confined: false,
             observer: Box::new(Observer(Arc::clone(&self.ends))),
         })
     }

@@ -132,7 +132,7 @@ impl Engine {
         self.shared.description_changed();
     }
 
-    fn reported<T>(&self, read: impl FnOnce(&EngineIdentity) -> Option<T>) -> Option<T> {
+    pub(crate) fn reported<T>(&self, read: impl FnOnce(&EngineIdentity) -> Option<T>) -> Option<T> {
         self.process.lock().identity.as_ref().and_then(read)
     }
 }

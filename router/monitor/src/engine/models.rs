@@ -1,35 +1,55 @@
 //! The models of an engine, and the names under which it has them.
 //!
-//! SGLang's list of models may have the path of its weights in place of its served name. It answers under any
-//! name, so a request must not go there by chance while that name is awaited.
+//! SGLang's list of models may have the path of its weights in place of its served name.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_engine::{EngineKind, ModelList};
 use tokio::time::Instant;
 
 use super::{Engine, ObservedEngineProcess};
-use crate::Cause;
+use crate::{Cause, Engines, HealthTier};
 
 /// How long an SGLang's served name is awaited. `/server_info` does not answer while weights are loaded.
 const NAME_AWAITED_FOR: Duration = Duration::from_secs(5 * 60);
-/// The same where all engines list one name. They differ only if two models have weights from one path.
-const COMMON_NAME_AWAITED_FOR: Duration = Duration::from_secs(15);
 
 /// What [`Engine::models`] is derived from.
 #[derive(Debug, Default)]
 pub(crate) struct ListedModels {
     /// As the engine wrote it.
     list: Option<Arc<ModelList>>,
+    /// The process that wrote `list` has ended, and the next one may have another model.
+    is_outdated: bool,
+    /// Of the last query that brought no list.
+    outcome: Option<ListOutcome>,
     /// This run of the engine has reported its served name, or that it has none.
     has_reported_name: bool,
     /// Since then the engine lists a model without having reported that name.
     name_awaited_since: Option<Instant>,
 }
 
+/// Why a query has brought no list of models.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListOutcome {
+    Unanswered,
+    /// The engine wants a key, or is not ready.
+    Withheld,
+    NoRoute,
+}
+
+impl Engines {
+    /// For a process that sends requests itself. An engine that it cannot reach is then known to be down.
+    pub fn expect_to_reach_engines(&self) {
+        if !self.shared.reaches_engines.swap(true, Relaxed) {
+            self.shared.next_generation();
+        }
+    }
+}
+
 impl ObservedEngineProcess {
-    /// The next process at the engine's address may have another model. Until it lists one, the known list holds.
+    /// The next process at the engine's address may have another model.
     pub(crate) fn forget_served_name(&mut self) {
         self.listed.has_reported_name = false;
         if let Some(identity) = &mut self.identity {
@@ -46,6 +66,8 @@ impl Engine {
 
     /// Takes the engine's list of models.
     pub fn listed(&self, list: ModelList) {
+        self.shared.reaches_engines.store(true, Relaxed);
+
         let mut process = self.process.lock();
         let before = process.listed.list.clone();
         if before.as_deref() != Some(&list) {
@@ -62,6 +84,46 @@ impl Engine {
             self.shared.next_generation();
         }
         self.update_models(&process);
+
+        if std::mem::take(&mut process.listed.is_outdated) {
+            self.shared.next_generation();
+        }
+    }
+
+    pub(crate) fn got_no_list(&self, outcome: ListOutcome) {
+        if self.process.lock().listed.outcome.replace(outcome) != Some(outcome) {
+            self.shared.next_generation();
+        }
+    }
+
+    pub(crate) fn outdate_list(&self) {
+        if !std::mem::replace(&mut self.process.lock().listed.is_outdated, true) {
+            self.shared.next_generation();
+        }
+    }
+
+    /// Whether the process at the engine's address has not listed its models, and is expected to.
+    pub fn awaits_list(&self) -> bool {
+        if self.peer.is_some() || !self.shared.is_polled.load(Relaxed) {
+            return false;
+        }
+
+        let process = self.process.lock();
+        // Only a client's request brings the key for the next list.
+        let lacks_key = process.wants_key && !self.shared.settings.has_key();
+        match process.listed.outcome {
+            _ if process.listed.list.is_some() => process.listed.is_outdated && !lacks_key,
+            None | Some(ListOutcome::Withheld) => true,
+            Some(ListOutcome::Unanswered) => {
+                self.shared.reaches_engines.load(Relaxed) || self.last_load().is_some()
+            }
+            Some(ListOutcome::NoRoute) => false,
+        }
+    }
+
+    /// Whether the engine has just joined or restarted, and would list its models if it were asked.
+    pub fn may_list_soon(&self) -> bool {
+        self.health_tier() < HealthTier::LastResort && self.awaits_list() && !self.wants_key()
     }
 
     /// The identity in `process` has all that this run of the engine tells of its served name.
@@ -88,7 +150,6 @@ impl Engine {
         let models = renamed().unwrap_or_else(|| Arc::clone(list));
 
         if self.models().as_ref() != Some(&models) {
-            self.shared.seen_adapters.add_from(&models);
             self.models.store(Some(models));
             self.update_weights(process);
             self.shared.description_changed();
@@ -97,29 +158,18 @@ impl Engine {
 
     /// Whether the engine is an SGLang that may have another name than the one that it lists.
     pub fn awaits_served_name(&self) -> bool {
-        self.has_awaited_name_less_than(NAME_AWAITED_FOR)
-    }
-
-    fn has_awaited_name_less_than(&self, limit: Duration) -> bool {
         if self.peer.is_some() || self.kind() != Some(EngineKind::Sglang) {
             return false;
         }
 
         let since = self.process.lock().listed.name_awaited_since;
         let may_tell = self.answers() || self.cause() == Some(Cause::NotAsked);
-        may_tell && since.is_some_and(|since| since.elapsed() < limit)
+        may_tell && since.is_some_and(|since| since.elapsed() < NAME_AWAITED_FOR)
     }
 
     /// Whether the engine lists a model; `None` if it has no list.
     pub fn lists(&self, model: &str) -> Option<bool> {
         Some(self.models.load().as_ref()?.find(model).is_some())
-    }
-
-    /// The path that an SGLang lists in place of `model`, if that is its served name.
-    pub fn weights_path_for(&self, model: &str) -> Option<String> {
-        let models = self.models.load();
-        let path = &models.as_ref()?.alias()?.id;
-        self.lists_as_base(model).then(|| path.clone())
     }
 
     /// Whether the engine has a base model of this name. An alias does not count.
@@ -150,22 +200,6 @@ impl Engine {
             listed.id == first.id || (listed.root.is_some() && listed.root == first.root);
         listed.parent.is_some() || !is_first
     }
-}
-
-/// Whether a name that none of `engines` lists may turn out to be that of only some of them.
-#[must_use]
-pub fn is_unlisted_name_ambiguous(engines: &[&Arc<Engine>]) -> bool {
-    if !engines.iter().any(|engine| engine.awaits_served_name()) {
-        return false;
-    }
-
-    let lists: Vec<_> = engines
-        .iter()
-        .filter_map(|engine| engine.models())
-        .collect();
-    let differ = |pair: &[Arc<ModelList>]| first_name(&pair[0]) != first_name(&pair[1]);
-    let is_new = |engine: &&Arc<Engine>| engine.has_awaited_name_less_than(COMMON_NAME_AWAITED_FOR);
-    lists.windows(2).any(differ) || (engines.len() > 1 && engines.iter().all(is_new))
 }
 
 fn first_name(list: &ModelList) -> Option<&str> {

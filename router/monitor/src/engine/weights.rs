@@ -26,18 +26,11 @@ impl Engine {
     }
 
     pub fn compare_weights(&self, other: &Self) -> WeightsMatch {
-        let own_weights = self.weights.load();
-        let other_weights = other.weights.load();
-        let found = own_weights.compare(&other_weights);
-
         // An engine that has just started may have any path and any version.
-        if self.has_known_weights() == other.has_known_weights() {
-            found
-        } else if own_weights.version.is_some() || other_weights.version.is_some() {
-            WeightsMatch::Different
-        } else {
-            found.max(WeightsMatch::Unsure)
+        if self.has_known_weights() != other.has_known_weights() {
+            return WeightsMatch::Different;
         }
+        self.weights.load().compare(&other.weights.load())
     }
 
     pub fn may_share_cache_with(&self, other: &Self) -> bool {

@@ -55,20 +55,24 @@ fn closest_prefill_engine<'a>(
 fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Finding> {
     let (subject, fix) = match prefill.compare_weights(decode) {
         WeightsMatch::Same => return None,
-        WeightsMatch::Unsure if !is_suspect(&prefill.weights(), &decode.weights()) => return None,
+        // By equal names, an operator says that two paths hold the same files.
+        WeightsMatch::Unsure if prefill.weights().label == decode.weights().label => return None,
         WeightsMatch::Unsure => (
             "prefill and decode engines whose weights may differ",
             format!(
-                "these engines are paired, which gives wrong output if their weights differ. Name the \
-                 weights of both engines, by the label {} or by SGLang's --weight-version",
+                "these engines are paired, which gives wrong output if their weights differ. Give both \
+                 engines the label {}",
                 WeightsRevision::LABEL
             ),
         ),
         WeightsMatch::Different => (
             "decode engines without a prefill engine of their revision",
-            "start a prefill engine of that revision, or finish the rollout. Until then vLLM computes \
-             its prompts itself, and SGLang gets no requests"
-                .to_owned(),
+            format!(
+                "start a prefill engine of that revision, or finish the rollout. Until then vLLM computes \
+                 its prompts itself, and SGLang gets no requests. If two paths hold the same files, give \
+                 both engines the same label {}, or SGLang the same --weight-version",
+                WeightsRevision::LABEL
+            ),
         ),
     };
 
@@ -84,12 +88,6 @@ fn mismatch(prefill: &Engine, decode: &Engine) -> Option<Finding> {
         expected: "a working prefill engine with the same weights".to_owned(),
         fix,
     })
-}
-
-/// By equal names, an operator says that two paths hold the same files.
-fn is_suspect(one: &WeightsRevision, other: &WeightsRevision) -> bool {
-    let has_same_names = one.label == other.label && one.version == other.version;
-    !has_same_names || (!one.has_name() && one.root.is_some() && other.root.is_some())
 }
 
 fn with_weights(engine: &Engine) -> String {

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::MonitorSettings;
-use crate::adapter_names::SeenAdapterNames;
 use crate::clusters::LoopEvidence;
 use crate::health::PoolHealthBaseline;
 use crate::kept_adapters::KeptAdapters;
 use crate::metrics::SCRAPE_ERROR_KINDS;
+use crate::model_names::ModelAliases;
 use crate::on_demand::OnDemandAdapters;
 use crate::paths::{ConnectorProbes, PathHealth};
 use crate::poll::{ScrapePace, WakePollRoundCounters};
@@ -41,7 +41,12 @@ pub(crate) struct SharedPoolState {
     /// Wakes all waiters when a scrape has ended, or the generation has moved.
     pub(crate) changes: Notify,
     pub(crate) wake_rounds: watch::Sender<WakePollRoundCounters>,
-    pub(crate) seen_adapters: SeenAdapterNames,
+    /// Without polls, no list of models is awaited.
+    pub(crate) is_polled: AtomicBool,
+    /// An engine that this process cannot reach is down. A picker may also have no way to any engine, while its
+    /// proxy has one.
+    pub(crate) reaches_engines: AtomicBool,
+    pub(crate) aliases: ArcSwap<ModelAliases>,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: PathHealth,

@@ -8,7 +8,7 @@ use hashbrown::HashSet;
 use http::{Method, Request};
 use serde_json::Value;
 
-use super::{AdapterCommandRecord, KeptAdapter, RECORD_BYTES_MAX};
+use super::{AdapterCommandRecord, KeptAdapter};
 use crate::{AdminCallTargets, Engine, EngineAdminCallResult, Engines};
 
 const LOAD: &str = "/load_lora_adapter";
@@ -41,11 +41,6 @@ impl AdapterCommand {
         let name = body["lora_name"].as_str()?;
         if route == UNLOAD {
             return Some(Self::Unload(record_unload(pool, selection, name)));
-        }
-
-        // SGLang's base model must not answer for the adapter during the load, or if that fails.
-        if name.len() <= RECORD_BYTES_MAX {
-            pool.shared.seen_adapters.add(name);
         }
 
         let is_for_models = selection.is_all || selection.model.is_some();

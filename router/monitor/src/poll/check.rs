@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::GAP_MIN;
 use crate::Engine;
+use crate::engine::ListOutcome;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -178,21 +179,27 @@ impl Engine {
 
     /// Keeps the engine's list of models, and returns the answer's status.
     pub(crate) async fn list_models(&self, client: &EngineClient) -> Option<StatusCode> {
-        let answer = self.query(client, "/v1/models", CHECK_TIMEOUT).await.ok()?;
-        match answer.status {
-            StatusCode::OK => {
-                // Without an own key, this answer may be for a client's key.
-                if self.shared.settings.has_key() {
-                    self.process.lock().wants_key = false;
-                }
-                if let Some(models) = ModelList::read(&answer.body) {
-                    self.listed(models);
-                }
-            }
-            StatusCode::UNAUTHORIZED => self.note_key_wanted(),
-            _ => {}
+        let Ok(answer) = self.query(client, "/v1/models", CHECK_TIMEOUT).await else {
+            self.got_no_list(ListOutcome::Unanswered);
+            return None;
+        };
+
+        let status = answer.status;
+        // Without an own key, a success may be for a client's key.
+        if status == StatusCode::OK && self.shared.settings.has_key() {
+            self.process.lock().wants_key = false;
+        } else if status == StatusCode::UNAUTHORIZED {
+            self.note_key_wanted();
         }
-        Some(answer.status)
+
+        match ModelList::read(&answer.body).filter(|_| status == StatusCode::OK) {
+            Some(models) => self.listed(models),
+            None if is_transient(status) || is_denied(status) => {
+                self.got_no_list(ListOutcome::Withheld);
+            }
+            None => self.got_no_list(ListOutcome::NoRoute),
+        }
+        Some(status)
     }
 
     fn note_key_wanted(&self) {
@@ -251,7 +258,7 @@ impl Engine {
             // vLLM 0.36 has this route only where it can be paused.
             Some(EngineKind::Vllm) if !earlier.lacks_paused_route => &["/weight_info"],
             // SGLang shares KV cache only between its roles.
-            Some(EngineKind::Sglang) | None if self.endpoint.role().is_some() => {
+            Some(EngineKind::Sglang) | None if self.may_have_role() => {
                 &["/model_info", "/get_model_info"]
             }
             _ => &[],
@@ -277,6 +284,10 @@ impl Engine {
             return;
         }
         self.take_reported_weights(earlier.run, None);
+    }
+
+    fn may_have_role(&self) -> bool {
+        self.endpoint.role().is_some() || self.has_unlisted_role()
     }
 
     /// Queries the identity if it may have changed.

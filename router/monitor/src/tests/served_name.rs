@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::engine::until;
 use super::polls::{Pool, quick};
-use crate::{Engine, is_unlisted_name_ambiguous};
+use crate::Engine;
 
 async fn sglang(served_name: &str, listed_name: &str) -> TestEngine {
     let server = TestEngine::with_metrics(metrics(1)).await;
@@ -99,10 +99,9 @@ async fn served_name_is_awaited_until_server_info_answers() {
     ];
     let (pool, [chat, other_chat, code, other_code]) = pool_of(servers).await;
 
-    assert!(is_unlisted_name_ambiguous(&[&chat, &code]));
-    assert!(is_unlisted_name_ambiguous(&[&chat, &other_chat]));
-    assert!(!is_unlisted_name_ambiguous(&[&code, &other_code]));
-    assert!(!is_unlisted_name_ambiguous(&[&chat]));
+    let engines = [&chat, &other_chat, &code, &other_code];
+    let awaited = engines.map(|engine| engine.awaits_served_name());
+    assert_eq!(awaited, [true, true, false, true]);
 
     // A command names the engines that may have its model, and sends them nothing.
     let selection = pool.engines.select("model=chat", |_| true).unwrap();
@@ -117,7 +116,7 @@ async fn served_name_is_awaited_until_server_info_answers() {
     tell(&chat_server, "chat");
     chat.check_soon();
     until("the served name", || chat.lists("chat") == Some(true)).await;
-    assert!(!is_unlisted_name_ambiguous(&[&chat, &code]));
+    assert!(!chat.awaits_served_name());
 }
 
 #[tokio::test]

@@ -29,7 +29,7 @@ pub enum ApiPath {
 
 /// Matched as suffixes: a gateway may serve the API under a prefix, and rewrite the path only after
 /// the picker.
-const API_PATHS: [(&str, ApiPath); 25] = [
+const API_PATHS: [(&str, ApiPath); 26] = [
     ("/chat/completions", ApiPath::Chat),
     ("/completions", ApiPath::Completion),
     ("/responses", ApiPath::Responses),
@@ -41,6 +41,7 @@ const API_PATHS: [(&str, ApiPath); 25] = [
     ("/chat/completions/batch", ApiPath::Named),
     ("/cohere/v2/chat", ApiPath::Named),
     ("/generative_scoring", ApiPath::Named),
+    ("/v1/decisions", ApiPath::Named),
     ("/v1/systemone", ApiPath::Named),
     ("/embeddings", ApiPath::Named),
     ("/v2/embed", ApiPath::Named),

@@ -55,6 +55,8 @@ pub(crate) enum Failure {
     Unreachable,
     /// The connection has ended, or has brought no HTTP. The request may have ended the engine.
     Cut,
+    /// The connection has died in silence. The engine may compute the request, and take a second copy.
+    Dead,
     /// The gateway has stopped waiting, because the engine is down or shows no work.
     TimedOut,
     /// The engine has sent nothing for as long as the settings allow.
@@ -184,7 +186,9 @@ impl AttemptResultKind {
     pub(super) fn may_have_harmed(self) -> bool {
         match self {
             Self::Failed(status) => status != 503,
-            Self::NoAnswer(Failure::Cut | Failure::TimedOut | Failure::Silent(_)) => true,
+            Self::NoAnswer(
+                Failure::Cut | Failure::Dead | Failure::TimedOut | Failure::Silent(_),
+            ) => true,
             _ => false,
         }
     }
@@ -192,7 +196,7 @@ impl AttemptResultKind {
     pub(super) fn verdict_on_engine(self) -> AttemptHealthVerdict {
         match self {
             Self::Busy => AttemptHealthVerdict::Ended(Outcome::Busy),
-            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut) => {
+            Self::Failed(_) | Self::KeyRefused | Self::NoAnswer(Failure::Cut | Failure::Dead) => {
                 AttemptHealthVerdict::Suspect
             }
             Self::NoAnswer(Failure::Unreachable) => {

@@ -57,6 +57,7 @@ fn report(word: &str, current: &AttemptPlan<char>) -> AttemptReport {
     let result = match word {
         "unreachable" => Err(Failure::Unreachable),
         "cut" => Err(Failure::Cut),
+        "dead" => Err(Failure::Dead),
         "timeout" => Err(Failure::TimedOut),
         "silent" => Err(Failure::Silent(Duration::from_secs(1))),
         "withdrawn" => Err(Failure::TransferWithdrawn),
@@ -136,6 +137,18 @@ fn retry_excludes_engines_that_have_failed() {
         ("a b c d", "cut cut cut", "a Suspect b Suspect c Suspect -> NoAnswer"),
         ("a b", "unreachable unreachable", "a Unreachable b Unreachable -> NoneReached"),
         ("a b", "silent", "a Abandoned -> Silent(1s)"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn engine_whose_connection_has_died_is_tried_last_and_only_once_more() {
+    check(CHAT, &[
+        ("a b", "dead 200", "a Suspect b -> 200"),
+        ("a b", "dead 503 200", "a Suspect b Suspect a -> 200"),
+        ("a b!", "dead 200", "a Suspect a -> 200"),
+        ("a", "dead dead", "a Suspect a Suspect -> NoAnswer"),
+        ("a<p a b", "dead 200", "ap Suspect b -> 200"),
     ]);
 }
 

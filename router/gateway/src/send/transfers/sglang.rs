@@ -39,7 +39,9 @@ impl RetryingRequestSender<'_> {
         let request = self.request_with(decode_body, current.names_rank);
         let mut prefilled = Box::pin(self.send_prefill(&prefill, prefill_body));
         let mut decoded = pin!(async {
-            let answer = upstream.send(|| request.clone(), settings).await?;
+            let answer = upstream
+                .send(|| request.clone(), async { true }, settings)
+                .await?;
             until_first_token(answer, settings).await
         });
 

@@ -1,4 +1,4 @@
-//! Warns at startup if the configuration gives callers or engines more access than the operator may
+//! Warns at startup if the configuration gives callers more access than the operator may
 //! expect.
 //!
 //! These are no findings, because an operator has chosen each of them.
@@ -9,17 +9,13 @@ use services_config::{Config, Role};
 const OPEN_ADMINISTRATION: &str = "gateway.administration lets every client change the engines: \
      remove it, and give the operators' API keys in gateway.keys administration=true";
 
-const PEER_KEY_AT_FALLBACK: &str = "when Envoy falls back from a peer, a local engine receives the \
-     API key in that peer's key_file: use `kvatlas gateway` if the engines must not see it";
-
 const UNUSED_API_LIST: &str = "access.networks.api (--allow api) has no effect, because \
      access.clients or access.private decides who may call the APIs";
 
 pub(super) fn warnings(config: &Config, role: Role) -> Vec<&'static str> {
     let of_role = match role {
         Role::Gateway => of_gateway(config),
-        Role::Epp | Role::Standalone => of_picker(config),
-        Role::Ingestor | Role::Store | Role::Scorer => None,
+        Role::Epp | Role::Standalone | Role::Ingestor | Role::Store | Role::Scorer => None,
     };
     of_role.into_iter().chain(of_api_list(config)).collect()
 }
@@ -37,17 +33,8 @@ fn of_gateway(config: &Config) -> Option<&'static str> {
     (gateway.administration && !is_loopback(gateway.http.host())).then_some(OPEN_ADMINISTRATION)
 }
 
-/// Envoy sends the same headers to every fallback.
-fn of_picker(config: &Config) -> Option<&'static str> {
-    let has_fallbacks = config.epp.choices > 1;
-    let has_peer_key = config.epp.peers.iter().any(|peer| peer.key_file.is_some());
-    (has_fallbacks && has_peer_key).then_some(PEER_KEY_AT_FALLBACK)
-}
-
 #[cfg(test)]
 mod tests {
-    use router_discovery::PeerSettings;
-
     use super::*;
 
     #[test]
@@ -67,21 +54,5 @@ mod tests {
 
         config.access.clients = Some("clients".into());
         assert_eq!(warnings(&config, Role::Scorer), [UNUSED_API_LIST]);
-    }
-
-    #[test]
-    fn peer_key_exposure_warning_appears_only_for_a_picker_with_fallbacks() {
-        let mut config = Config::default();
-        config.epp.peers.push(PeerSettings {
-            name: "ohio".to_owned(),
-            url: "127.0.0.1:1".to_owned(),
-            region: None,
-            key_file: Some("key".into()),
-        });
-        assert!(warnings(&config, Role::Epp).is_empty());
-
-        config.epp.choices = 2;
-        assert_eq!(warnings(&config, Role::Epp), [PEER_KEY_AT_FALLBACK]);
-        assert!(warnings(&config, Role::Scorer).is_empty());
     }
 }
