@@ -16,7 +16,6 @@ from model import MODEL, drawn_adapter, drawn_model
 from outputs import (
     ABORTED,
     FAILED,
-    UNKNOWN,
     Answer,
     Client,
     Prompt,
@@ -42,6 +41,13 @@ SECONDS_FOR_EVENTS = 1
 OLD, NEW, NEWER = "old weights", "new weights", "newer weights"
 SQL_V1, SQL_V2, SQL_ON_NEW = "sql", "sql-v2", "sql on new weights"
 INTERRUPTED = (FAILED, ABORTED)
+
+# The lines of the guide of 0.6.0, which scripts still have.
+PAUSE, RESET, RESUME = "kvatlas pool pause", "kvatlas pool reset --offloaded", "kvatlas pool resume"
+REPLACE = "kvatlas pool unload-adapter sql && kvatlas pool load-adapter sql /adapters/sql-v2"
+OLD_REPLACEMENT = f"{PAUSE} && {REPLACE} && {RESET} && {RESUME}"
+OLD_UPDATE = f"{PAUSE} && kvatlas pool load-weights /models/new && {RESET} && {RESUME}"
+OLD_UPDATE_WITH_FILES = OLD_UPDATE.replace(RESUME, f"find /mnt/kv -name '*.bin' -delete && {RESUME}")
 
 
 class Operator:
@@ -96,11 +102,13 @@ class Operator:
             self._run.wait_until_up(engine)
 
     def type(self, heading: str, words: str, engine: Server | None = None, flags: str = "") -> str:
+        return self.run_line(documented_line(GUIDE, heading, words), engine, flags)
+
+    def run_line(self, line: str, engine: Server | None = None, flags: str = "") -> str:
         """Runs a line with the scenario's paths, and returns what it has printed.
 
         `engine` takes the place of the guide's, and `flags` are added to each command.
         """
-        line = documented_line(GUIDE, heading, words)
         line = re.sub(r"(?<= )/\S+", lambda path: str(self.paths.get(path[0], path[0])), line)
         if engine:
             line = re.sub(r"10\.0\.0\.\d+:8000", engine.address, line)
@@ -239,7 +247,7 @@ def adapter(run: Run, client: Client = through_proxy, *, envoy: bool = False) ->
     operator.expect_version("after the load", SQL, SQL_V1)
 
     with operator.traffic(MODEL, SQL) as answers:
-        operator.type("Replace a LoRA adapter", "load-adapter")
+        operator.type("Replace a LoRA adapter", "pool load-adapter")
     operator.expect_outcomes("during the replacement", answers[SQL], [SQL_V1, SQL_V2, *INTERRUPTED])
     operator.expect_outcomes("the base model, meanwhile", answers[MODEL], [OLD, *INTERRUPTED])
     operator.expect_no_false_hits("after the replacement", SQL)
@@ -259,6 +267,26 @@ def adapter(run: Run, client: Client = through_proxy, *, envoy: bool = False) ->
     with operator.traffic(SQL) as answers:
         operator.type("Unload a LoRA adapter", "unload-adapter")
     operator.expect_outcomes("during an unload without a drain", answers[SQL], [SQL_V1, FAILED])
+
+
+def old_lines(run: Run) -> None:
+    operator = Operator(run)
+    operator.load_adapter()
+    operator.cache_earlier_prompts(SQL)
+
+    with operator.traffic(MODEL, SQL) as answers:
+        operator.run_line(OLD_REPLACEMENT)
+    operator.expect_outcomes("during the replacement", answers[SQL], [SQL_V1, SQL_V2, *INTERRUPTED])
+    operator.expect_no_false_hits("after the replacement", SQL)
+    operator.expect_version("after the replacement", SQL, SQL_V2)
+
+    operator.cache_earlier_prompts(MODEL)
+    with operator.traffic(MODEL) as answers:
+        operator.run_line(OLD_UPDATE)
+    operator.expect_outcomes("during the update", answers[MODEL], [OLD, NEW, *INTERRUPTED])
+    operator.expect_no_false_hits("after the update", MODEL)
+    operator.expect_version("after the update", MODEL, NEW)
+    run.expect_findings_to_end("at the end")
 
 
 def adapter_under_new_name(run: Run) -> None:
@@ -326,10 +354,12 @@ def weights(run: Run) -> None:
     operator.cache_earlier_prompts(SQL)
 
     with operator.traffic(MODEL, SQL) as answers:
-        printed = operator.type("Update weights", "load-weights")
-    run.expect("storage" not in printed, f"no engine has a storage tier, but the line has printed: {printed}")
-    operator.expect_outcomes("during the update", answers[MODEL], [OLD, NEW, *INTERRUPTED])
-    operator.expect_outcomes("the adapter, meanwhile", answers[SQL], [SQL_V1, SQL_ON_NEW, *INTERRUPTED])
+        operator.type("Update weights", "load-weights")
+        at_once = send_all(through_proxy, MODEL, operator.earlier)
+    operator.expect_outcomes("right after the update", at_once, [NEW])
+    # Running requests end, so none is aborted.
+    operator.expect_outcomes("during the update", answers[MODEL], [OLD, NEW, FAILED])
+    operator.expect_outcomes("the adapter, meanwhile", answers[SQL], [SQL_V1, SQL_ON_NEW, FAILED])
     for model, version in [(MODEL, NEW), (SQL, SQL_ON_NEW)]:
         operator.expect_no_false_hits(f"{model}, after the update", model)
         operator.expect_version(f"{model}, after the update", model, version)
@@ -393,28 +423,31 @@ def drain(run: Run) -> None:
 
 
 def storage(run: Run) -> None:
-    """The plain line must warn, because it leaves the old weights' blocks in the files."""
+    """The plain command must refuse, because it would leave the old weights' blocks in the files."""
     operator = Operator(run)
     operator.cache_earlier_prompts(MODEL)
 
-    printed = operator.type("Update weights", "load-weights")
-    warnings = [line for line in printed.splitlines() if line.startswith("kvatlas:")]
-    run.notes += warnings
-    is_warned = any(re.search("old weights", line) and re.search("(?i)delete|empty", line) for line in warnings)
-    run.expect(is_warned, f"the line has not printed the danger and the remedy: {printed}")
-    operator.wait_until_all_are_up()
-    stale = send_all(through_proxy, MODEL, operator.earlier)
-    operator.expect_outcomes("earlier prompts, without the remedy", stale, [UNKNOWN])
-
-    # With further weights, the remedy must also remove the blocks that the traffic is just writing.
-    operator.paths["/models/new"] = operator.versions[NEWER].model
     with operator.traffic(MODEL) as answers:
-        operator.type("Empty a storage tier", "load-weights")
-    operator.expect_outcomes("during the remedy", answers[MODEL], [NEW, NEWER, *INTERRUPTED])
-    # vLLM publishes no removals for deleted files, so each earlier prompt is predicted wrongly once.
-    too_high = operator.predictions("after the remedy", MODEL)["too high"]
-    run.expect(too_high <= EARLIER_PROMPTS, f"{too_high} predictions of {EARLIER_PROMPTS} prompts were too high")
-    operator.expect_version("after the remedy", MODEL, NEWER)
+        printed = operator.run_line("kvatlas pool load-weights /models/new; echo status $?")
+    run.notes.append(printed.strip())
+    run.expect("--caches-handled" in printed and "status 2" in printed, f"the command has not refused: {printed}")
+    operator.expect_outcomes("during the refusal", answers[MODEL], [OLD])
+    operator.expect_hits("after the refusal", MODEL)
+    operator.expect_version("after the refusal", MODEL, OLD)
+
+    # A line must also remove the blocks that the traffic is just writing.
+    old_line = OLD_UPDATE_WITH_FILES.replace("/models/new", "/models/new --caches-handled")
+    line = documented_line(GUIDE, "Empty a storage tier", "load-weights")
+    for name, typed, before, version in [("the line", line, OLD, NEW), ("0.6.0's line", old_line, NEW, NEWER)]:
+        operator.paths["/models/new"] = operator.versions[version].model
+        with operator.traffic(MODEL) as answers:
+            operator.run_line(typed)
+        operator.expect_outcomes(f"during {name}", answers[MODEL], [before, version, *INTERRUPTED])
+
+        # vLLM publishes no removals for deleted files, so those matches must not be `exact`.
+        counts = operator.predictions(f"after {name}", MODEL)
+        run.expect("too high" not in counts, f"after {name}: predictions were {listed(counts)}")
+        operator.expect_version(f"after {name}", MODEL, version)
     operator.expect_hits("once the prompts were computed again", MODEL)
     run.expect_findings_to_end("at the end")
 
@@ -427,6 +460,7 @@ SCENARIOS = {
     "recipe-adapter-rewrite": Scenario(BOTH_KINDS, adapter_under_new_name),
     "recipe-apis": Scenario(BOTH_KINDS, all_apis),
     "recipe-weights": Scenario(BOTH_KINDS, weights),
+    "recipe-old-lines": Scenario(BOTH_KINDS, old_lines),
     "recipe-sleep": Scenario(BOTH_KINDS, sleep),
     "recipe-drain": Scenario(BOTH_KINDS, drain),
     "recipe-storage": Scenario(WITH_FILES, storage),

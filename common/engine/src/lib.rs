@@ -20,10 +20,11 @@ mod model_list;
 mod rank_header;
 mod revision;
 mod tcp;
+mod tiers;
 mod tls;
 mod tls_failure;
 
-pub use action::Action;
+pub use action::{Action, PauseState};
 pub use cache_size::{CacheSize, tokens_in_blocks};
 pub use client::{
     EngineApiKey, EngineCallError, EngineClient, EngineResponse, is_denied, is_transient,
@@ -44,5 +45,6 @@ pub use model_list::{ModelList, ServedModel};
 pub use rank_header::{EngineRelease, RankHeaderApiGroup, RankHeaderMinVersions};
 pub use revision::{EngineRevision, WeightsMatch, WeightsRevision};
 pub use tcp::{DEFAULT_RESPONSE_PATIENCE, UserTimeout};
+pub use tiers::OffloadTiers;
 pub use tls::is_server_name;
 pub use tls_failure::{TlsFailure, TlsFailureKind};

@@ -15,4 +15,4 @@ pub use listing::{
     PoolListing,
 };
 pub use metrics::register_metrics;
-pub use pool::{Administration, PoolAdmin};
+pub use pool::{Administration, AdministrationOutcome, IndexLister, IndexedEngine, PoolAdmin};

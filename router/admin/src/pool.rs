@@ -2,6 +2,9 @@
 
 mod administer;
 mod drain;
+mod refusals;
+mod tiers;
+mod weights;
 
 use std::sync::Arc;
 
@@ -17,8 +20,9 @@ use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines, PoolSnapshot};
 
-pub use self::administer::Administration;
-use self::administer::administer;
+pub use self::administer::{Administration, AdministrationOutcome};
+use self::administer::{Administrator, administer};
+pub use self::tiers::{IndexLister, IndexedEngine};
 use crate::drains::DrainFollower;
 use crate::listing::{
     DrainAnswer, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
@@ -39,10 +43,14 @@ pub struct PoolAdmin {
 
 impl PoolAdmin {
     /// All routes below `/v1/pool`.
-    pub fn routes(self: &Arc<Self>) -> Router {
+    pub fn routes(self: &Arc<Self>, index: Arc<dyn IndexLister>) -> Router {
+        let administrator = Arc::new(Administrator::new(self, index));
         Router::new()
             .route("/v1/pool", get(list))
-            .route("/v1/pool/administer", post(administer))
+            .route(
+                "/v1/pool/administer",
+                post(administer).with_state(administrator),
+            )
             .route("/v1/pool/drains", get(drain_progress))
             .route("/v1/pool/{change}", post(change))
             .with_state(Arc::clone(self))

@@ -1,7 +1,6 @@
 //! `kvatlas pool`: lists, adds, drains and removes the endpoints that requests go to.
 
 mod administer;
-mod cache_notes;
 mod drain;
 
 use std::collections::BTreeMap;

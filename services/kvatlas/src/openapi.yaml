@@ -152,7 +152,7 @@ paths:
                         shared_tiers: {type: array, items: {enum: [cpu, disk, remote]}}, has_chunks: {type: boolean},
                         trust: &trust {enum: [exact, partial, suspect, estimated, unknown]},
                         trust_reason: &trustReason {description: Why the trust is suspect or partial,
-                          enum: [shared_name, stale, unheard, unreported_blocks, lost_events, too_many_blocks, index_full, other_hashes, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, waiting_chunks, whole_blocks, learned, unknown]},
+                          enum: [shared_name, stale, unheard, unreported_blocks, lost_events, too_many_blocks, index_full, other_hashes, other_tokens, unknown_group, missing_group, missed_events, upper_bound, learning, waiting_chunks, whole_blocks, learned, replaced_adapter, unreported_removals, unknown]},
                         learning: {type: object, properties: {phase: &learningPhase {enum: [checking, linking, done, unknown]}, checked_percent: *count, open_questions: *count, hashes_proven: {type: boolean}}},
                         blocks: &media {type: object, properties: {gpu: *count, cpu: *count, disk: *count, remote: *count}},
                         spaces: &spaces {type: array, items: {type: object, properties: {profile: &profile {enum: [content, engine, text, unknown]},
@@ -476,13 +476,16 @@ paths:
                 name: {type: string, description: The adapter's name}
                 path: {type: string, description: "Where engines read the adapter or the weights; with `post`, the route"}
                 body: {description: "With `post`"}
+                caches_handled: {type: boolean, description: "Go on although a cache tier would keep old blocks, or other engines would lose theirs. Otherwise the status is 409, and nothing has changed"}
                 timeout_s: *u32
             example: {engines: all, action: load_adapter, name: sql, path: /adapters/sql}
       responses:
         "200":
           description: Each engine's outcome, also where it has failed
           content: {application/json: {schema: {type: object, properties: {engines: {type: array, items: {type: object,
-            properties: {name: *text, address: *text, ok: *flag, status: *countOrNull, body: {}, error: *textOrNull}}}}}}}
+            properties: {name: *text, address: *text, ok: *flag, status: *countOrNull, body: {}, error: *textOrNull}}},
+            paused: {type: array, items: *text, description: "After a change of weights, the engines that remain paused"},
+            problems: {type: array, items: *text, description: What a failed step has left behind}}}}}
         default: *error
   /v1/ingest:
     get:

@@ -4,7 +4,7 @@ mod client;
 mod service;
 
 pub(crate) use self::client::{
-    RelayFailure, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready,
+    RelayFailure, ask_scorer, ask_scorer_for_json, ask_scorer_for_pools, ask_scorer_while_not_ready,
 };
 pub use self::service::{RelayAccessRules, add_relay_service};
 

@@ -11,7 +11,7 @@ use common_server::audit::AUDIT;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
-use proto_model::DrainId;
+use proto_model::{DrainId, DrainRecord};
 use router_decision::Decider;
 use router_discovery::{DrainObservation, ListedEndpoint, PoolControl};
 use router_monitor::{Engine, Engines, PoolSnapshot};
@@ -176,6 +176,11 @@ impl DrainFollower {
         let mut drains = memory.correct(stored, restores, Instant::now());
         drains.retain(|drain| pools.contains(&drain.pool.name));
         Some(drains)
+    }
+
+    /// The store's drains of this picker's pools, as the store takes them. `None` until any scorer has been heard.
+    pub fn records(&self) -> Option<Vec<DrainRecord>> {
+        Some(self.stored()?.iter().map(PoolDrain::to_record).collect())
     }
 
     /// Whether this picker has scorers, and none of them tells it the store's drains at present.

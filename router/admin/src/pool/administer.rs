@@ -5,45 +5,85 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::StatusCode;
 use axum::http::uri::PathAndQuery;
-use axum::http::{Request, StatusCode};
 use common_engine::Action;
 use common_server::access::Caller;
-use router_monitor::{AdminCallResults, Engine};
+use ipnet::IpNet;
+use router_monitor::{AdminCallTargets, EngineAdminCallResult, Engines};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
 use super::PoolAdmin;
+use super::refusals::Checks;
+use super::tiers::{IndexLister, IndexedEngine, TierEvidence};
+use super::weights::{Sender, WeightsChange, replaces_adapter};
 use crate::operators::{HttpError, authorize};
+
+/// The longest time that a look at the index delays a command.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of `POST /v1/pool/administer`.
 #[derive(Serialize, Deserialize)]
 pub struct Administration {
     /// `all`, `model=NAME` or one engine.
     pub engines: String,
-    /// How long an engine may take.
+    /// How long an engine may take for each step.
     #[serde(default = "Administration::default_timeout_s")]
     pub timeout_s: u32,
+    /// The operator has seen to the caches that the action cannot empty, or empties for other engines too.
+    #[serde(default)]
+    pub caches_handled: bool,
     #[serde(flatten)]
     pub action: Action,
 }
 
 impl Administration {
+    /// The most requests that an engine gets for one action.
+    pub const STEPS_MAX: u32 = 5;
+
     #[must_use]
     pub const fn default_timeout_s() -> u32 {
         600
     }
 }
 
-/// The status is 200 whatever the engines have answered.
-pub(crate) async fn administer(
-    State(admin): State<Arc<PoolAdmin>>,
+/// The answer to `POST /v1/pool/administer`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct AdministrationOutcome {
+    /// Sorted by address. After several steps, an engine has its first failure, or else its answer to the load.
+    pub engines: Vec<EngineAdminCallResult>,
+    /// The names of the engines that remain paused. Only a change of weights has this list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<Vec<String>>,
+    /// What a failed step has left behind, and what to do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+}
+
+impl AdministrationOutcome {
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.engines.iter().all(|engine| engine.ok)
+    }
+}
+
+pub(super) struct Administrator {
+    engines: Arc<Engines>,
+    operators: Vec<IpNet>,
+    index: Arc<dyn IndexLister>,
+    /// One change of weights at a time. A second would take the first one's pause for the operator's.
+    change_permit: Semaphore,
+}
+
+/// The status is 200 whatever the engines have answered, and 409 for a refusal before any change.
+pub(super) async fn administer(
+    State(administrator): State<Arc<Administrator>>,
     caller: Caller,
     Json(request): Json<Administration>,
-) -> Result<Json<AdminCallResults>, HttpError> {
-    authorize(&caller, &admin.operators)?;
+) -> Result<Json<AdministrationOutcome>, HttpError> {
+    authorize(&caller, &administrator.operators)?;
 
     let change = match &request.action {
         Action::Post { path, .. } if !is_path(path) => {
@@ -54,64 +94,108 @@ pub(crate) async fn administer(
         Action::Post { path, .. } => format!("POST {path}"),
         action => format!("{action:?}"),
     };
-    let selection = admin
+    let targets = administrator
         .engines
         .select(&request.engines, |_| true)
         .map_err(|error| (StatusCode::NOT_FOUND, error.to_string()))?;
 
-    let mut audit_line = AuditLine {
-        caller,
-        change: format!("engines {}: {change}", request.engines),
-        succeeded: false,
-    };
-    let request_for = |engine: &Engine| engine_request(&request.action, engine);
-    let timeout = Duration::from_secs(request.timeout_s.into());
-    let outcomes = admin
-        .engines
-        .administer(selection, request_for, timeout)
-        .await;
-    audit_line.finish(outcomes.is_ok());
+    // A caller that disconnects must not leave the engines paused.
+    let task = tokio::spawn(async move {
+        let outcome = administrator.perform(&request, targets, &caller).await;
+        let is_ok = outcome.as_ref().is_ok_and(AdministrationOutcome::is_ok);
+        caller.audit(&format!("engines {}: {change}", request.engines), is_ok);
+        outcome
+    });
 
-    Ok(Json(outcomes))
+    match task.await {
+        Ok(outcome) => outcome
+            .map(Json)
+            .map_err(|refusal| (StatusCode::CONFLICT, refusal)),
+        Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
+    }
+}
+
+impl Administrator {
+    pub(super) fn new(admin: &PoolAdmin, index: Arc<dyn IndexLister>) -> Self {
+        Self {
+            engines: Arc::clone(&admin.engines),
+            operators: admin.operators.clone(),
+            index,
+            change_permit: Semaphore::new(1),
+        }
+    }
+
+    async fn perform(
+        &self,
+        request: &Administration,
+        targets: AdminCallTargets,
+        caller: &Caller,
+    ) -> Result<AdministrationOutcome, String> {
+        let action = &request.action;
+        let sender = Sender {
+            pool: &self.engines,
+            timeout: Duration::from_secs(request.timeout_s.into()),
+        };
+        let index = self.read_index(action, caller).await;
+        let checks = Checks {
+            pool: &self.engines,
+            targets: &targets,
+            tiers: TierEvidence::new(index.as_deref()),
+            caches_handled: request.caches_handled,
+        };
+
+        // The engines whose cached blocks the action makes wrong.
+        let outdated = match action {
+            Action::LoadWeights { .. } => targets.subset(|_| true),
+            Action::LoadAdapter { name, path } => {
+                checks.allow_adapter().await?;
+                self.engines.relist(None).await;
+                targets.subset(replaces_adapter(&self.engines, &checks.tiers, name, path))
+            }
+            Action::Pause | Action::ResetOffloaded => {
+                checks.allow_reset(targets.engines()).await?;
+                None
+            }
+            _ => None,
+        };
+        let Some(outdated) = outdated else {
+            return Ok(AdministrationOutcome {
+                engines: sender.send(targets, action).await,
+                ..AdministrationOutcome::default()
+            });
+        };
+
+        let _permit = self.change_permit.try_acquire().map_err(|_| {
+            "another command is changing weights, so nothing was changed. Wait until it has ended"
+        })?;
+        let states = checks.allow_change(action, outdated.engines()).await?;
+        let change = WeightsChange {
+            sender,
+            action,
+            targets: &targets,
+            states,
+        };
+        Ok(change.run().await)
+    }
+
+    /// `None` if the action needs no index, or no scorer answers.
+    async fn read_index(&self, action: &Action, caller: &Caller) -> Option<Vec<IndexedEngine>> {
+        let concerns_tiers = matches!(
+            action,
+            Action::LoadAdapter { .. }
+                | Action::LoadWeights { .. }
+                | Action::Pause
+                | Action::ResetOffloaded
+        );
+        if !concerns_tiers {
+            return None;
+        }
+
+        let listing = self.index.list_index(caller);
+        tokio::time::timeout(INDEX_TIMEOUT, listing).await.ok()?
+    }
 }
 
 fn is_path(path: &str) -> bool {
     path.starts_with('/') && path.parse::<PathAndQuery>().is_ok()
-}
-
-/// The request that performs `action` at this kind of engine, or the reason why there is none.
-fn engine_request(action: &Action, engine: &Engine) -> Result<Request<Bytes>, String> {
-    let kind = engine.kind().unwrap_or_default();
-    let Some((path, body)) = action.request(kind) else {
-        let state = engine.state().as_str();
-        return Err(format!(
-            "not sent: the engine is {state}, and its kind ({kind}) has no known route for \
-             this; `kvatlas pool post` takes any route"
-        ));
-    };
-
-    Request::post(path)
-        .header(CONTENT_TYPE, "application/json")
-        .body(body.to_string().into())
-        .map_err(|error| error.to_string())
-}
-
-/// Logged when it is dropped, so also if the caller disconnects. The engines have the request by
-/// then.
-struct AuditLine {
-    caller: Caller,
-    change: String,
-    succeeded: bool,
-}
-
-impl AuditLine {
-    fn finish(&mut self, succeeded: bool) {
-        self.succeeded = succeeded;
-    }
-}
-
-impl Drop for AuditLine {
-    fn drop(&mut self) {
-        self.caller.audit(&self.change, self.succeeded);
-    }
 }

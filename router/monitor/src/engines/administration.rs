@@ -38,6 +38,13 @@ pub struct EngineAdminCallResult {
     pub error: Option<String>,
 }
 
+impl EngineAdminCallResult {
+    #[must_use]
+    pub fn unsent(engine: &Engine, reason: &str) -> Self {
+        outcome(engine, Err(reason.to_owned()))
+    }
+}
+
 impl AdminCallResults {
     #[must_use]
     pub fn is_ok(&self) -> bool {
@@ -50,11 +57,38 @@ pub struct AdminCallTargets {
     pub(crate) engines: Vec<Arc<Engine>>,
     /// Engines whose models are not known yet are selected too, to be named as failed.
     pub(crate) model: Option<String>,
+    /// The selection is not for one engine. It may still leave out engines of the pool.
     pub(crate) is_all: bool,
     admin_key: Option<HeaderValue>,
 }
 
 impl AdminCallTargets {
+    /// In the order of the outcomes.
+    #[must_use]
+    pub fn engines(&self) -> &[Arc<Engine>] {
+        &self.engines
+    }
+
+    /// Some of the engines, for one step of a command; `None` if none is kept. They stay selected
+    /// when an earlier step changes their models.
+    pub fn subset(&self, is_kept: impl Fn(&Engine) -> bool) -> Option<Self> {
+        let kept = self.engines.iter().filter(|engine| is_kept(engine));
+        let engines: Vec<_> = kept.cloned().collect();
+
+        (!engines.is_empty()).then(|| Self {
+            engines,
+            model: None,
+            is_all: self.is_all || self.model.is_some(),
+            admin_key: self.admin_key.clone(),
+        })
+    }
+
+    /// Whether the engine is selected only because its models are not known yet.
+    pub fn is_in_doubt(&self, engine: &Engine) -> bool {
+        let model = self.model.as_ref();
+        model.is_some_and(|model| engine.lists(model) != Some(true))
+    }
+
     /// For a request that is no administration.
     pub fn withhold_admin_key(&mut self) {
         self.admin_key = None;

@@ -7,7 +7,10 @@ use serde_json::Value;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EngineAction {
-    /// Load a LoRA adapter on the engines.
+    /// Load a LoRA adapter on the engines, or replace one.
+    ///
+    /// If an adapter has had this name, the engines are paused and their caches emptied, as for
+    /// `load-weights`.
     LoadAdapter {
         /// The adapter's name, which requests use as their model. Clients that reach SGLang directly
         /// must use BASE_MODEL:NAME.
@@ -26,9 +29,11 @@ pub(crate) enum EngineAction {
     },
     /// Pause the engines and abort their running requests. At vLLM, this empties the caches.
     ///
-    /// vLLM empties the same caches as with `reset --offloaded`, even those that other engines share.
+    /// vLLM empties the same caches as with `reset --offloaded`.
     Pause(EngineSelectionArgs),
-    /// Load new model weights on the engines.
+    /// Load new model weights on the engines, and empty their caches.
+    ///
+    /// New requests are held back or refused meanwhile. An engine that is paused stays paused.
     LoadWeights {
         /// The path from which the engines read the weights.
         path: String,
@@ -40,7 +45,7 @@ pub(crate) enum EngineAction {
     /// Clear the prefix caches of paused or idle engines.
     Reset {
         /// Also empty the cache of vLLM's KV connector: its CPU tier, or a whole Mooncake store or
-        /// LMCache server, which other engines may share. Files and objects stay.
+        /// LMCache server. Files and objects stay.
         #[arg(long)]
         offloaded: bool,
         #[command(flatten)]
@@ -66,7 +71,11 @@ pub(crate) struct EngineSelectionArgs {
     /// Select only the engine with this name, address or URL.
     #[arg(long, value_name = "ENDPOINT")]
     engine: Option<String>,
-    /// How long to wait for each engine, in seconds.
+    /// Go on although a cache tier would keep old blocks, or other engines would lose theirs, because
+    /// you have seen to that.
+    #[arg(long)]
+    caches_handled: bool,
+    /// How long to wait for each step at an engine, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = Administration::default_timeout_s())]
     timeout: u32,
 }
@@ -102,6 +111,7 @@ impl From<EngineAction> for Administration {
         Self {
             engines,
             timeout_s: target.timeout,
+            caches_handled: target.caches_handled,
             action,
         }
     }

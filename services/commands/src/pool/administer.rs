@@ -4,17 +4,23 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use router_admin::Administration;
-use router_monitor::{AdminCallResults, EngineAdminCallResult};
+use common_engine::Action;
+use router_admin::{Administration, AdministrationOutcome};
+use router_monitor::EngineAdminCallResult;
 use serde_json::Value;
 
-use super::cache_notes::{fetch_index, notes};
 use crate::cli::{ConnectionArgs, EngineAction};
 use crate::compat;
 use crate::table::{Table, escaped};
 
-/// The time that the process may take beyond the timeout of its engines.
-const MARGIN: Duration = Duration::from_secs(10);
+/// The time that the process may take beyond the timeouts of its engines, mainly to ask for their tiers.
+const MARGIN: Duration = Duration::from_secs(120);
+
+const REFUSED_RESET: &str = "an engine refuses a reset while it runs requests. Pause the engines with \
+    `kvatlas pool pause`, or drain one with `kvatlas pool drain ENDPOINT --wait`, and repeat the reset";
+
+const ONLY_LOADED: &str = "this process is of version 0.6.0 or older, and has only loaded the weights. The \
+    old weights' caches answer until `kvatlas pool reset --offloaded` has emptied them at paused engines";
 
 /// The most characters of an engine's answer in the table.
 const ANSWER_CHARS: usize = 200;
@@ -27,10 +33,10 @@ const ANSWER_CHARS: usize = 200;
 )]
 pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<ExitCode> {
     let request = Administration::from(action);
-    let index = fetch_index(ask, &request.action).await;
 
     let url = format!("{}/v1/pool/administer", ask.http_url());
-    let timeout = Duration::from_secs(request.timeout_s.into()) + MARGIN;
+    let timeout =
+        Duration::from_secs(request.timeout_s.into()) * Administration::STEPS_MAX + MARGIN;
     let body = serde_json::to_string(&request)?;
 
     let (status, text) = ask.http_within(timeout, "POST", &url, Some(body)).await?;
@@ -46,10 +52,13 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
              '/reset_prefix_cache?reset_external=true'`"
         );
     }
+    if status == 409 {
+        bail!("{}", escaped(text.trim()));
+    }
     if status != 200 {
         bail!("{url}: {status}: {}", text.trim());
     }
-    let outcomes: AdminCallResults =
+    let outcomes: AdministrationOutcome =
         serde_json::from_str(&text).with_context(|| format!("the response from {url}"))?;
 
     if ask.json {
@@ -62,14 +71,29 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
         print!("{}", table.render());
     }
 
-    for note in notes(&request.action, index.as_deref(), &outcomes) {
-        eprintln!("kvatlas: {}", escaped(&note));
+    for note in notes(&request.action, &outcomes) {
+        eprintln!("kvatlas: {}", escaped(note));
     }
 
     if outcomes.is_ok() {
         Ok(ExitCode::SUCCESS)
     } else {
         Ok(ExitCode::FAILURE)
+    }
+}
+
+fn notes<'a>(action: &Action, outcomes: &'a AdministrationOutcome) -> Vec<&'a str> {
+    // SGLang refuses with the status 400.
+    let is_busy = |engine: &EngineAdminCallResult| {
+        engine.body["success"] == false || engine.status == Some(400)
+    };
+
+    match action {
+        Action::Reset | Action::ResetOffloaded if outcomes.engines.iter().any(is_busy) => {
+            vec![REFUSED_RESET]
+        }
+        Action::LoadWeights { .. } if outcomes.paused.is_none() => vec![ONLY_LOADED],
+        _ => outcomes.problems.iter().map(String::as_str).collect(),
     }
 }
 
@@ -90,4 +114,40 @@ fn row(outcome: &EngineAdminCallResult) -> [String; 4] {
         verdict,
         answer,
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn outcome(status: u16, body: &Value) -> AdministrationOutcome {
+        let engine = json!({"name": "a", "address": "10.0.0.1:1", "ok": false, "status": status, "body": body});
+        serde_json::from_value(json!({"engines": [engine]})).unwrap()
+    }
+
+    #[test]
+    fn only_a_reset_of_a_busy_engine_is_advised_to_pause_first() {
+        for (status, body, is_advised) in [
+            (200, json!({"success": false}), true),
+            (400, json!("Flush cache failed."), true),
+            (404, json!({"detail": "Not Found"}), false),
+            (200, json!({"success": true}), false),
+        ] {
+            for action in [Action::Reset, Action::ResetOffloaded] {
+                let expected = Vec::from_iter(is_advised.then_some(REFUSED_RESET));
+                assert_eq!(notes(&action, &outcome(status, &body)), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn load_weights_says_that_an_older_process_has_only_loaded() {
+        let action = Action::LoadWeights {
+            path: "/new".to_owned(),
+        };
+
+        assert_eq!(notes(&action, &outcome(200, &Value::Null)), [ONLY_LOADED]);
+    }
 }

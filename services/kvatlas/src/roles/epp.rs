@@ -38,7 +38,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let overview = overview::join(config, process, Role::Epp, http.address()?.port(), parts);
 
     let page = overview::routes(config, process, &overview);
-    process.serve_http(config, http, epp.picker.routes().merge(page));
+    process.serve_http(config, http, epp.picker.routes(&overview).merge(page));
     let grpc = epp.picker.serve_grpc(config, process).await?;
 
     let (ext_proc, health) = epp.addresses()?;

@@ -54,7 +54,7 @@ pub(super) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     );
 
     let page = overview::routes(config, process, &overview);
-    process.serve_http(config, http, gateway.picker.routes().merge(page));
+    process.serve_http(config, http, gateway.picker.routes(&overview).merge(page));
     let grpc = gateway.picker.serve_grpc(config, process).await?;
 
     let listen = gateway.url()?;

@@ -21,7 +21,7 @@ use router_ext_proc::StreamStats;
 use router_pick_api::{PICK_CHOICES, PickHandler, PickService};
 use scorer_server::{ExtraServices, GrpcSettings};
 use services_config::Config;
-use services_overview::PickerStatusSources;
+use services_overview::{Overview, PickerStatusSources};
 use tokio::sync::{mpsc, watch};
 
 pub(super) use self::pick_http::routes_without_picker;
@@ -133,9 +133,9 @@ impl Picker {
     }
 
     /// The HTTP routes below `/v1/pool` and `/v1/pick`.
-    pub(super) fn routes(&self) -> Router {
+    pub(super) fn routes(&self, overview: &Arc<Overview>) -> Router {
         self.admin
-            .routes()
+            .routes(Arc::clone(overview) as _)
             .merge(pick_http::routes(self.pick_service.clone()))
     }
 

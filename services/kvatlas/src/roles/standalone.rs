@@ -9,6 +9,7 @@
 
 mod announced;
 mod prompts_file;
+mod saved_commands;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use services_config::{Config, Role};
 use services_overview::{RoundRobinComparison, StoreNodeStatuses};
 
 use self::prompts_file::prompts_file;
+use self::saved_commands::CommandsFile;
 use super::Process;
 use super::epp::EppRole;
 use super::gateway::GatewayRole;
@@ -137,6 +139,19 @@ impl Standalone {
         let store_nodes = Arc::default();
         let (http, store) = open_store(config, http, &ingestor_gate, &store_nodes, process).await?;
 
+        // Before the scorer reads the store, so that the picker starts with the drains.
+        let mut commands_file = None;
+        if let Some(pool) = &pool
+            && let Some(path) = prompts_file(http_port)
+        {
+            let file = CommandsFile {
+                path: path.with_file_name(format!("commands-{http_port}")),
+                has_drains: is_index_in_memory(config),
+            };
+            file.restore(&*store.writer, &pool.engines).await;
+            commands_file = Some(file);
+        }
+
         let mut scorer = ScorerRole::build(config, vec![store.clone()], http, process).await?;
         if matches!(front_end, FrontEnd::ExtProc) && !config.epp.endpoints.is_empty() {
             // Another router may serve these engines.
@@ -163,9 +178,14 @@ impl Standalone {
             follow_policy_model(configured, config, &pool, &scorer, process);
 
             pooled_engines = pool.engine_count();
-            picker = Some(
-                PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?,
-            );
+            let role =
+                PickerRole::build(front_end, config, pool, &scorer, tokenizers, process).await?;
+            if let Some(file) = commands_file {
+                let (admin, member) = (role.picker().pool_parts().admin, role.picker().member());
+                let saving = file.keep_saving(admin, member, process.roles.stop());
+                process.roles.spawn("saved drains and adapters", saving);
+            }
+            picker = Some(role);
         }
 
         Ok(Self {
@@ -207,7 +227,10 @@ impl Standalone {
         let overview = overview::join(config, process, self.role, self.http_port, parts);
 
         let (picker_routes, picker_services) = match &self.picker {
-            Some(role) => (role.picker().routes(), role.picker().grpc_services()),
+            Some(role) => (
+                role.picker().routes(&overview),
+                role.picker().grpc_services(),
+            ),
             None => (routes_without_picker(), ExtraServices::default()),
         };
         let routes = self

@@ -40,3 +40,4 @@ mod strangers;
 mod tiers;
 mod traces;
 mod typed;
+mod weights;

@@ -102,19 +102,34 @@ fn pause_and_offloaded_reset_empty_the_cpu_tier_in_engine_and_index() {
 }
 
 #[test]
-fn commands_name_the_shared_tiers_of_a_remote_scorer() {
-    let tiers = "--set=scorer.shared_tiers=[{medium: cpu}, {medium: disk}]";
-    let deployment = Deployment::start(&[tiers]);
+fn load_weights_alone_empties_the_gpu_and_the_cpu_tier() {
+    let deployment = Deployment::start(&[]);
+    deployment.compute(10);
+
+    assert_eq!(deployment.command(&["load-weights", "/new"]), "");
+
+    assert_eq!(deployment.compute(10), 0);
+}
+
+#[test]
+fn load_weights_is_refused_for_the_storage_tier_of_a_remote_scorer() {
+    let deployment = Deployment::start(&["--shared-tier=disk"]);
     deployment.compute(10);
     wait_for("the gateway's scorer", || {
         (deployment.gateway.get("/v1/endpoints").0 == 200).then_some(())
     });
 
-    let paused = deployment.command(&["pause"]);
-    let loaded = deployment.command(&["load-weights", "/new"]);
+    let refused = run(&[
+        "pool",
+        "load-weights",
+        "/new",
+        "--http",
+        &deployment.gateway.http(),
+    ]);
 
-    assert!(paused.contains("may have emptied that tier"), "{paused}");
-    assert!(loaded.contains("has a storage tier"), "{loaded}");
+    let said = text(&refused.stderr);
+    assert!(said.contains("a storage tier"), "{said}");
+    assert_eq!(deployment.compute(10), 64);
 }
 
 #[test]

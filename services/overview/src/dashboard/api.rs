@@ -13,7 +13,7 @@ use common_server::access::Caller;
 use common_server::finding::{Finding, summarize};
 use futures::future::BoxFuture;
 use proto_api::Failure;
-use router_admin::{PoolLister, PoolListing};
+use router_admin::{IndexLister, IndexedEngine, PoolLister, PoolListing};
 use scorer_analytics::history::{DashboardDataPoint, History, Resolution, SAMPLE_S, SeriesScope};
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,8 @@ use crate::index_history::IndexSeries;
 use crate::learning::FleetLearningProgress;
 use crate::overview::Overview;
 use crate::relay::{
-    RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_pools, ask_scorer_while_not_ready,
+    RelayFailure, SCORER_ROUTES, ask_scorer, ask_scorer_for_json, ask_scorer_for_pools,
+    ask_scorer_while_not_ready,
 };
 
 type HttpError = (StatusCode, String);
@@ -245,6 +246,42 @@ impl PoolLister for Overview {
             }
         })
     }
+}
+
+/// A page of `GET /v1/endpoints`.
+#[derive(Deserialize)]
+struct IndexPage {
+    endpoints: Vec<IndexedEngine>,
+    #[serde(default)]
+    next_page_token: String,
+}
+
+impl IndexLister for Overview {
+    fn list_index<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Option<Vec<IndexedEngine>>> {
+        Box::pin(async move {
+            let mut engines = Vec::new();
+            let mut page_token = String::new();
+            loop {
+                let page = index_page(self, caller, page_token).await?;
+                engines.extend(page.endpoints);
+                if page.next_page_token.is_empty() {
+                    return Some(engines);
+                }
+                page_token = page.next_page_token;
+            }
+        })
+    }
+}
+
+async fn index_page(overview: &Overview, caller: &Caller, page_token: String) -> Option<IndexPage> {
+    if let Some(scorer) = &overview.parts.scorer {
+        let page = scorer.scoring().endpoints_after(page_token).ok()?;
+        return serde_json::from_value(serde_json::to_value(page).ok()?).ok();
+    }
+
+    let escaped = Vec::from_iter(page_token.bytes().map(|byte| format!("%{byte:02X}")));
+    let uri = format!("/v1/endpoints?page_token={}", escaped.concat());
+    ask_scorer_for_json(overview, caller, &uri.parse().ok()?).await
 }
 
 async fn get_overview(

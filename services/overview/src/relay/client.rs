@@ -19,6 +19,7 @@ use futures::stream::FuturesUnordered;
 use proto_api::v1::operators_client::OperatorsClient;
 use proto_api::v1::{RelayRequest, RelayResponse};
 use router_admin::PoolListing;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -119,6 +120,16 @@ pub(crate) async fn ask_scorer_for_pools(
 ) -> Result<Result<PoolListing, (StatusCode, String)>, RelayFailure> {
     let answer = relay(overview, caller, &Uri::from_static("/v1/pools")).await?;
     Ok(read_pools(&answer))
+}
+
+/// `None` without an answer of this form.
+pub(crate) async fn ask_scorer_for_json<T: DeserializeOwned>(
+    overview: &Overview,
+    caller: &Caller,
+    uri: &Uri,
+) -> Option<T> {
+    let answer = relay(overview, caller, uri).await.ok()?;
+    serde_json::from_slice(&answer.body).ok()
 }
 
 fn read_pools(answer: &RelayResponse) -> Result<PoolListing, (StatusCode, String)> {

@@ -1,4 +1,4 @@
-//! Where a picker saves its conversations if its index does not outlive the process.
+//! Where a single process saves what would otherwise end with it: conversations, drains and adapters.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -19,7 +19,7 @@ pub(super) fn prompts_file(port: u16) -> Option<PathBuf> {
         tracing::warn!(
             folder = %folder.display(),
             %error,
-            "conversations are not saved, so a restart may break their session affinity: set \
+            "conversations, drains and adapters are not saved, so a restart may forget them: set \
              TMPDIR or --data"
         );
         return None;
