@@ -32,7 +32,8 @@ names!(trust_reason, TrustReason, Unspecified => "unknown", SharedName => "share
     MissedEvents => "missed_events", UpperBound => "upper_bound", Learning => "learning",
     WholeBlocks => "whole_blocks", Learned => "learned", TooManyBlocks => "too_many_blocks",
     UnreportedBlocks => "unreported_blocks", OtherHashes => "other_hashes",
-    WaitingChunks => "waiting_chunks");
+    WaitingChunks => "waiting_chunks", UnreportedRemovals => "unreported_removals",
+    ReplacedAdapter => "replaced_adapter");
 names!(phase, LearningPhase, Unspecified => "unknown", Checking => "checking", Linking => "linking",
     Done => "done");
 names!(profile, Profile, Unspecified => "unknown", Content => "content", Engine => "engine",

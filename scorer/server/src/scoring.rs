@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use proto_api::v1::{ListEndpointsResponse, ScoreResponse};
 use proto_api::{Failure, Input, ScoreQuery};
-use proto_model::{BlockKey, Holder};
+use proto_model::{BlockKey, Holder, Medium};
 use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
@@ -46,7 +46,9 @@ use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
 use crate::trust::EngineTrustEvidence;
 use crate::view::{IndexReadView, Warnings};
-use answer::{BlockFormat, ScoreListBuilder, WeightsAndPromptLength, score_matches};
+use answer::{
+    BlockFormat, DoubtfulBlocks, ScoreListBuilder, WeightsAndPromptLength, score_matches,
+};
 use estimate::Estimator;
 use keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
 use lookup::{BestHolderSelector, CacheMissTracer, HolderMatch, IndexQuery};
@@ -112,6 +114,14 @@ impl Scoring {
 
     pub(crate) fn engines(&self) -> &Arc<Engines> {
         &self.resolver.engines
+    }
+
+    /// One page of `GET /v1/endpoints`.
+    pub fn endpoints_after(&self, page_token: String) -> Result<ListEndpointsResponse, Failure> {
+        self.list_endpoints(&EndpointFilter {
+            page_token,
+            ..EndpointFilter::default()
+        })
     }
 
     pub(crate) fn list_endpoints(
@@ -359,7 +369,17 @@ impl Scoring {
         }
         trust.warn(&mut warnings);
 
+        let shares_cpu = |known: &KnownPublisher| {
+            let mut tiers = self.shared_tiers.iter();
+            tiers.any(|tier| tier.medium == Medium::Cpu && tier.has(&known.name))
+        };
+        let adapter = target.lora.as_ref();
         let mut listing = ScoreListBuilder::new(&candidates, Some(&trust), query, warnings);
+        listing.doubts = DoubtfulBlocks {
+            of_old_adapter: adapter.and_then(|lora| self.engines().old_blocks_of(&lora.name)),
+            shares_cpu: Some(&shares_cpu),
+        };
+
         let scored_endpoints = StoreScoreBuilder {
             scoring: self,
             part: rendering.and_then(|rendering| rendering.part.as_deref()),

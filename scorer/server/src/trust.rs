@@ -202,7 +202,8 @@ impl EngineTrust {
         unheard_ms: 0,
     };
 
-    /// The lowest trust that `Score` gives a publisher of the `store`, whatever the request.
+    /// The lowest trust that `Score` gives a publisher of the `store`, whatever the request, before the
+    /// reasons that concern only one match.
     pub(crate) fn of_listed(
         engines: &Engines,
         view: &IndexReadView,
@@ -230,6 +231,20 @@ impl EngineTrust {
             trust.note_shared_name();
         }
         trust
+    }
+
+    /// For a match that may have blocks of the adapter's old version.
+    pub(crate) fn note_replaced_adapter(&mut self) {
+        if self.level > Trust::Suspect || self.reason == TrustReason::UpperBound {
+            self.limit(Trust::Suspect, TrustReason::ReplacedAdapter);
+        }
+    }
+
+    /// For a match with blocks in a tier that publishes no removals. Every other reason comes first.
+    pub(crate) fn note_unreported_removals(&mut self) {
+        if self.level == Trust::Exact {
+            self.limit(Trust::Partial, TrustReason::UnreportedRemovals);
+        }
     }
 
     /// The one reason that a single store cannot show.

@@ -77,5 +77,7 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
             "the engine also reuses parts of blocks or windows that KVAtlas has found in no prompt"
         }
         TrustReason::Learned => "KV events were missed, and the index has recovered",
+        TrustReason::ReplacedAdapter => "the match may have blocks of the adapter's old version",
+        TrustReason::UnreportedRemovals => "the match is in a tier that publishes no removals",
     }
 }

@@ -7,8 +7,11 @@ impl EndpointScore {
     /// Whether the endpoint lacks every block that the index does not list, except for the newest.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        // Estimates know no more of a hybrid model's states than the index does.
-        let is_upper_bound = self.trust_reason() == TrustReason::UpperBound;
+        // Estimates know no more of a hybrid model's states, or of deleted files, than the index does.
+        let is_upper_bound = matches!(
+            self.trust_reason(),
+            TrustReason::UpperBound | TrustReason::UnreportedRemovals
+        );
         self.predicts_exactly() || (is_upper_bound && !self.is_being_learnt())
     }
 
@@ -60,7 +63,7 @@ impl EndpointScore {
     fn is_limited_by_engine(&self) -> bool {
         matches!(
             self.trust_reason(),
-            TrustReason::UpperBound | TrustReason::WholeBlocks
+            TrustReason::UpperBound | TrustReason::WholeBlocks | TrustReason::UnreportedRemovals
         )
     }
 }

@@ -10,6 +10,9 @@ use proto_model::Lora;
 /// The most paths that are tried for one adapter.
 const PATHS_MAX: usize = 8;
 
+/// Beyond this many adapters, the paths of unloaded ones are forgotten.
+const REMEMBERED_MAX: usize = 16_384;
+
 /// By the adapter's name.
 pub type AdapterPaths = BTreeMap<String, BTreeSet<String>>;
 
@@ -18,6 +21,8 @@ pub(super) struct KnownAdapters {
     /// Of this process's pool.
     pub(super) own: AdapterPaths,
     pub(super) remote: AdapterPaths,
+    /// Of all pools together. An adapter stays here when it is unloaded.
+    last_listed: AdapterPaths,
 }
 
 /// The paths in the engines' lists of models.
@@ -37,6 +42,30 @@ pub fn adapter_paths(engines: &[Arc<EngineDescription>]) -> AdapterPaths {
 }
 
 impl KnownAdapters {
+    /// The adapters whose paths have changed since the last call that found them loaded.
+    pub(super) fn take_replaced(&mut self) -> BTreeSet<String> {
+        let mut listed = self.own.clone();
+        for (name, paths) in &self.remote {
+            listed
+                .entry(name.clone())
+                .or_default()
+                .extend(paths.iter().cloned());
+        }
+
+        let mut replaced = BTreeSet::new();
+        for (name, paths) in &listed {
+            if self.last_listed.get(name).is_some_and(|last| last != paths) {
+                replaced.insert(name.clone());
+            }
+        }
+
+        if self.last_listed.len() > REMEMBERED_MAX {
+            self.last_listed.clear();
+        }
+        self.last_listed.extend(listed);
+        replaced
+    }
+
     /// The adapter once for each of its known paths, the configured one first, or else without a path.
     pub(crate) fn with_paths(&self, lora: &Lora) -> Vec<Lora> {
         let listed: BTreeSet<_> = [&self.own, &self.remote]

@@ -21,6 +21,7 @@ use super::names::ModelEngineGroup;
 use super::other_hashes::EnginesWithUnknownHashes;
 use super::publisher_clients::PublisherClients;
 use super::renderings::{Rendering, RenderingId, Renderings};
+use super::replaced_adapters::{OldAdapterBlocks, ReplacedAdapters};
 use super::served::ServedModels;
 use super::template::ChatTemplateFingerprint;
 use super::unreported::PublishersWithUnreportedBlocks;
@@ -47,6 +48,7 @@ pub struct Engines {
     unreported_blocks: RwLock<Arc<PublishersWithUnreportedBlocks>>,
     other_hashes: RwLock<Arc<EnginesWithUnknownHashes>>,
     adapters: RwLock<KnownAdapters>,
+    replaced_adapters: RwLock<Arc<ReplacedAdapters>>,
     pub(crate) publisher_clients: PublisherClients,
     pub(crate) older_pickers: OlderPickerSeenFlag,
     pub(crate) agreement: TokenizationAgreement,
@@ -63,6 +65,7 @@ impl Engines {
             unreported_blocks: RwLock::default(),
             other_hashes: RwLock::default(),
             adapters: RwLock::default(),
+            replaced_adapters: RwLock::default(),
             publisher_clients: PublisherClients::new(
                 settings.clone(),
                 key.clone(),
@@ -138,6 +141,11 @@ impl Engines {
         let served = self.served();
         let view = IndexReadView::of(&self.replicas);
         served.aliases.resolve(&view.directories(), candidates)
+    }
+
+    /// `None` unless the adapter's path has changed.
+    pub(crate) fn old_blocks_of(&self, adapter: &str) -> Option<Arc<OldAdapterBlocks>> {
+        self.replaced_adapters.read().of(adapter)
     }
 
     /// See [`KnownAdapters::with_paths`].
@@ -274,7 +282,7 @@ impl Engines {
     /// Takes the names and rules of this process's pool, and starts to load the tokenizers of new
     /// models.
     pub fn describe(&self, engines: &[Arc<EngineDescription>]) {
-        self.adapters.write().own = adapter_paths(engines);
+        self.change_adapters(|adapters| adapters.own = adapter_paths(engines));
 
         let mut described = self.described.lock();
         described.change(|pools| pools.own = engines.to_vec());
@@ -410,7 +418,23 @@ impl Engines {
 
     /// Replaces the adapters of the pools of all pickers in other processes.
     pub fn describe_remote_adapters(&self, paths: AdapterPaths) {
-        self.adapters.write().remote = paths;
+        self.change_adapters(|adapters| adapters.remote = paths);
+    }
+
+    fn change_adapters(&self, change: impl FnOnce(&mut KnownAdapters)) {
+        // Queries read the other two locks while they hold the index, so this one orders the changes.
+        let _ordered = self.described.lock();
+        let replaced = {
+            let mut adapters = self.adapters.write();
+            change(&mut adapters);
+            adapters.take_replaced()
+        };
+
+        if !replaced.is_empty() {
+            let earlier = Arc::clone(&self.replaced_adapters.read());
+            let all = earlier.with(&replaced, &IndexReadView::of(&self.replicas));
+            *self.replaced_adapters.write() = Arc::new(all);
+        }
     }
 
     /// Says whether any picker's candidates may be outside a request's regions.

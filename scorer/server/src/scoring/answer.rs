@@ -1,11 +1,13 @@
 //! The answer: endpoints with their names and scores, best first.
 
+mod doubtful_blocks;
 mod matched;
 mod scored_endpoint;
 mod shared_names;
 
 pub use scored_endpoint::ScoredEndpoint;
 
+pub(crate) use doubtful_blocks::DoubtfulBlocks;
 pub(crate) use scored_endpoint::BlockFormat;
 pub(crate) use shared_names::SharedAddresses;
 
@@ -151,6 +153,7 @@ pub(crate) struct ScoreListBuilder<'a> {
     candidates: &'a CandidateSet<'a>,
     /// `None` for estimates, which rest on no events.
     trust: Option<&'a EngineTrustEvidence<'a>>,
+    pub(crate) doubts: DoubtfulBlocks<'a>,
     /// Whether endpoints that hold nothing are listed, too.
     lists_unmatched: bool,
     /// For each of the query's own candidates, whether any store knows it. The best holders follow
@@ -170,6 +173,7 @@ impl<'a> ScoreListBuilder<'a> {
         Self {
             candidates,
             trust,
+            doubts: DoubtfulBlocks::default(),
             lists_unmatched: (query.include_unmatched && query.best_holders == 0)
                 || !candidates.is_all(),
             seen: vec![false; query.candidates.len()],
@@ -201,6 +205,7 @@ impl<'a> ScoreListBuilder<'a> {
             for scored in &mut scored_endpoints {
                 if let Some(known) = scored.slot.and_then(|slot| directory.in_slot(slot)) {
                     scored.trust = trust.of(known);
+                    self.doubts.lower_trust(scored, known);
                 }
             }
         }

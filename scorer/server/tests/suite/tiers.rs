@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use proto_api::{Input, ScoreQuery};
-use proto_model::{CacheSalt, Change, EngineHash, Extras, KeySpace, Medium};
+use proto_model::{CacheSalt, Change, EngineHash, Extras, KeySpace, Lora, Medium};
 use scorer_server::{ModelsSettings, ScorerSettings, SharedTierSettings};
 
 use crate::common::trust::agreed_trust;
@@ -208,4 +208,71 @@ async fn engine_stays_exact_while_the_copy_of_an_evicted_block_waits() {
         .await;
 
     assert_eq!(trust_of_engine(&world).await, ["exact none"]);
+}
+
+async fn trust_of_matches(world: &World, query: ScoreQuery) -> Vec<String> {
+    let answer = world.score(query).await.expect("an answer");
+    let mut described = Vec::from_iter(answer.endpoints.iter().map(|scored| {
+        let (trust, reason) = (scored.trust().as_str(), scored.trust_reason().as_str());
+        format!("{} {trust} {reason}", scored.address)
+    }));
+    described.sort();
+    described
+}
+
+#[tokio::test]
+async fn match_in_a_tier_without_removals_is_partial() {
+    let world = sharing_on("cpu", &["store"]).await;
+    holds(&world, "files", 0..4, Medium::Disk).await;
+    holds(&world, "gpu", 0..4, Medium::Gpu).await;
+    holds(&world, "gpu", 0..4, Medium::Disk).await;
+    holds(&world, "host", 0..4, Medium::Cpu).await;
+    holds(&world, "store", 0..4, Medium::Cpu).await;
+
+    let expected = [
+        "files partial unreported_removals",
+        "gpu exact unknown",
+        "host exact unknown",
+        "store partial unreported_removals",
+    ];
+    assert_eq!(trust_of_matches(&world, query(41, &[])).await, expected);
+}
+
+#[tokio::test]
+async fn replaced_adapter_is_suspect_until_its_old_blocks_are_gone() {
+    let world = World::new().await;
+    let (engine, adapter) = (publisher("a", 0), space("m", Some("sql"), 4));
+    let list_paths = |paths: &[&str]| {
+        let paths = paths
+            .iter()
+            .map(|path| ("sql".to_owned(), [(*path).to_owned()].into()));
+        world
+            .scorer
+            .engines()
+            .describe_remote_adapters(paths.collect());
+    };
+    let trust = async || {
+        let mut query = query(41, &[]);
+        query.extras.lora = Some(Lora::named("sql"));
+        trust_of_matches(&world, query).await
+    };
+    let computed = || part_of_prompt(&adapter, 0..4, Medium::Gpu);
+    list_paths(&["/v1"]);
+    world.publish(&engine, &adapter, vec![computed()]).await;
+    holds(&world, "a", 0..4, Medium::Gpu).await;
+
+    list_paths(&[]);
+    list_paths(&["/v1"]);
+    assert_eq!(trust().await, ["a exact unknown"]);
+
+    list_paths(&[]);
+    list_paths(&["/v2"]);
+    assert_eq!(trust().await, ["a suspect replaced_adapter"]);
+    assert_eq!(trust_of_engine(&world).await, ["exact none"]);
+
+    let medium = Some(Medium::Gpu);
+    let cleared = Change::Cleared { medium };
+    world.publish(&engine, &adapter, vec![cleared]).await;
+    world.publish(&engine, &adapter, vec![computed()]).await;
+    assert_eq!(trust().await, ["a exact unknown"]);
 }

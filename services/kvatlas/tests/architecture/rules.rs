@@ -303,6 +303,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "described",
             "model_engine",
             "adapters",
+            "replaced_adapters",
             "aliases",
             "urls",
             "other_hashes",
@@ -361,7 +362,12 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     },
     ModuleOrder {
         folder: "scorer/server/src/scoring/answer",
-        modules: &["matched", "scored_endpoint", "shared_names"],
+        modules: &[
+            "matched",
+            "scored_endpoint",
+            "doubtful_blocks",
+            "shared_names",
+        ],
     },
     ModuleOrder {
         folder: "scorer/server/src/engine_tokens",

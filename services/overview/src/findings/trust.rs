@@ -99,6 +99,8 @@ fn lack_of_trust(
         | TrustReason::UpperBound
         | TrustReason::Learning
         | TrustReason::WholeBlocks
+        | TrustReason::ReplacedAdapter
+        | TrustReason::UnreportedRemovals
         | TrustReason::Learned => return None,
     };
 
