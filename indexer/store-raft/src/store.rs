@@ -198,10 +198,6 @@ impl Drop for RaftStore {
 
 #[async_trait]
 impl IndexWriter for RaftStore {
-    fn publishers(&self) -> Vec<Publisher> {
-        self.node.machine.watched.publishers()
-    }
-
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         // A new store has no rules until it has negotiated, and would refuse a lease as an old store does.
         let has_waited = self.leads();

@@ -95,6 +95,13 @@ impl EmbeddedStore {
         self.watched.cursor(publisher)
     }
 
+    /// The publishers that are known by their events, in order.
+    #[must_use]
+    pub fn publishers(&self) -> Vec<Publisher> {
+        let (_, state) = self.watched.state();
+        state.publishers().cloned().collect()
+    }
+
     /// The ingestors' leases, the lapsed ones included.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
@@ -138,10 +145,6 @@ impl EmbeddedStore {
 
 #[async_trait]
 impl IndexWriter for EmbeddedStore {
-    fn publishers(&self) -> Vec<Publisher> {
-        self.watched.publishers()
-    }
-
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         let bytes = batch_weight(batch);
         let limit = self.batch_bytes_max;

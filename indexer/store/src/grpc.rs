@@ -9,11 +9,11 @@
 //! The contract is `proto/kvatlas/v1/store.proto`.
 
 mod client;
-mod compat;
 mod expected_store;
 mod metrics;
 mod older_readers;
 mod server;
+mod writer_lease;
 
 use tonic::transport::Endpoint;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Publisher, Revision};
+use proto_model::{Batch, Delta, Fingerprint, HistoryId, LeaseTable, Outcome, Revision};
 
 /// How often a writer renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,11 +38,6 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub trait IndexWriter: Send + Sync + 'static {
     /// Appends the batch and returns the outcome of each command, in order.
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError>;
-
-    /// The publishers that are known by their events, where this process has the state.
-    fn publishers(&self) -> Vec<Publisher> {
-        Vec::new()
-    }
 }
 
 /// The result of one append.

@@ -234,12 +234,6 @@ impl WatchedState {
         (self.revision(), state.clone())
     }
 
-    /// The publishers that are known by their events, in order.
-    #[must_use]
-    pub fn publishers(&self) -> Vec<Publisher> {
-        self.shared.state.lock().publishers().cloned().collect()
-    }
-
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         self.shared.feed.lock().configuration

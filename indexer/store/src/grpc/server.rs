@@ -94,7 +94,7 @@ impl StoreService {
             settings,
             drain: drain.clone(),
             metrics: metrics.clone(),
-            older_ingestors: Arc::default(),
+            writer_lease: Arc::default(),
         };
         Self {
             server: StoreServer::new(calls).max_decoding_message_size(message_bytes),

@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 
 use super::watch::WatchResponseStream;
 use super::{AppendPermit, StoreServiceSettings, draining};
-use crate::grpc::compat::OlderIngestorLeaseKeeper;
 use crate::grpc::metrics::ServerMetrics;
+use crate::grpc::writer_lease::WriterLeaseKeeper;
 use crate::grpc::{RENEWS_LEASES, requested_watch};
 use crate::seam::{Appended, IndexWatch, IndexWriter};
 
@@ -31,7 +31,7 @@ pub(super) struct Handlers {
     pub(super) watches: Arc<Semaphore>,
     pub(super) drain: CancellationToken,
     pub(super) metrics: ServerMetrics,
-    pub(super) older_ingestors: Arc<OlderIngestorLeaseKeeper>,
+    pub(super) writer_lease: Arc<WriterLeaseKeeper>,
 }
 
 impl Handlers {
@@ -40,24 +40,24 @@ impl Handlers {
         mut request: Request<AppendRequest>,
     ) -> Result<Appended, StoreFailure> {
         let permit = request.extensions_mut().remove::<AppendPermit>();
-        let is_older = !request.metadata().contains_key(RENEWS_LEASES);
+        let needs_lease = !request.metadata().contains_key(RENEWS_LEASES);
         let request = request.into_inner();
 
         let memory_max = self.settings.batch_bytes_max.saturating_mul(MEMORY_FACTOR);
         let batch = request.batch(memory_max)?;
         self.metrics.append_bytes.inc_by(request.len() as u64);
 
-        let older = is_older.then(|| Arc::clone(&self.older_ingestors));
-        self.append_in_time(batch, permit, older).await
+        let lease = needs_lease.then(|| Arc::clone(&self.writer_lease));
+        self.append_in_time(batch, permit, lease).await
     }
 
     async fn append_in_time(
         &self,
         batch: Batch,
         permit: Option<AppendPermit>,
-        older: Option<Arc<OlderIngestorLeaseKeeper>>,
+        lease: Option<Arc<WriterLeaseKeeper>>,
     ) -> Result<Appended, StoreFailure> {
-        let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit, older));
+        let work = tokio::spawn(append(Arc::clone(&self.writer), batch, permit, lease));
         let limit = self.settings.append_deadline;
         match timeout(limit, work).await {
             Ok(Ok(result)) => result,
@@ -76,11 +76,11 @@ async fn append(
     writer: Arc<dyn IndexWriter>,
     batch: Batch,
     permit: Option<AppendPermit>,
-    older: Option<Arc<OlderIngestorLeaseKeeper>>,
+    lease: Option<Arc<WriterLeaseKeeper>>,
 ) -> Result<Appended, StoreFailure> {
     let appended = writer.append(&batch).await;
-    if let Some(older) = older.filter(|_| appended.is_ok()) {
-        older.appended(&batch, &writer);
+    if let Some(lease) = lease.filter(|_| appended.is_ok()) {
+        lease.appended(&batch, &writer);
     }
 
     drop((batch, permit));

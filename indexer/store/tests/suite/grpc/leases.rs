@@ -1,4 +1,4 @@
-//! Leases on the wire, beside nodes and ingestors of older releases.
+//! Leases on the wire, beside nodes of older releases and writers without leases.
 
 use std::time::Duration;
 
@@ -43,24 +43,21 @@ async fn lease_with_too_many_publishers_is_refused() {
 }
 
 #[tokio::test]
-async fn node_holds_a_lease_on_behalf_of_older_ingestors() {
+async fn node_holds_a_lease_only_for_the_publishers_that_a_program_writes() {
     let address = serve_store(false);
-    let newer = remote(&address);
-    let mut older = raw(&address).await;
-    newer.append(&stored(1, 0, 1)).await.expect("appended");
-    let written = older.append(AppendRequest::of(&events_of("old:1"))).await;
+    let ingestor = remote(&address);
+    let mut program = raw(&address).await;
+    ingestor.append(&stored(1, 0, 1)).await.expect("appended");
+    let written = program.append(AppendRequest::of(&events_of("old:1"))).await;
     written.expect("appended");
 
     for number in 1..3000 {
-        let probed = older.append(AppendRequest::default()).await;
-        probed.expect("appended");
-
-        let renewed = newer.append(&lease(1, number, Some(0), &[])).await;
+        let renewed = ingestor.append(&lease(1, number, Some(0), &[])).await;
         let table = renewed.expect("appended").leases.expect("all leases");
         let is_older = |lease: &&Lease| lease.term.ingestor == IngestorId::OLDER;
         if let Some(lease) = table.leases.iter().find(is_older) {
             assert!(lease.hears(&publisher("old:1")));
-            assert_eq!(lease.publishers.len(), 2);
+            assert_eq!(lease.publishers.len(), 1);
             assert_eq!(lease.term.heard_at, lease.term.renewed_at);
             return;
         }
