@@ -1,7 +1,7 @@
 //! The embedded store's directory: snapshots, journals and a lock.
 //!
 //! ```text
-//!  LOCK                        held while the store is open
+//!  LOCK                        held while the store is open; not empty once the store has a journal
 //!  snapshot-<revision>.kva     the whole state at that revision
 //!  journal-<revision>.kva      the batches after that revision
 //! ```
@@ -67,6 +67,10 @@ pub enum OpenError {
         "{path} has journals but no snapshot; restore the snapshot, or empty the directory and let the engines fill it anew"
     )]
     NoSnapshot { path: PathBuf },
+    #[error(
+        "{path} is this store's own snapshot, and the journal with the later blocks and drains is missing; put the journal back, or rename the snapshot to backup.kva to start without those changes"
+    )]
+    NoJournal { path: PathBuf },
     #[error("{path} is a file; put a backup into a directory of its own, and name the directory")]
     NotADirectory { path: PathBuf },
     #[error(
@@ -114,13 +118,31 @@ pub fn read_directory(
     source: &Path,
     settings: &StateSettings,
 ) -> Result<Option<WatchedState>, OpenError> {
-    if files::is_file(source)? || !files::has_journal(source)? {
+    if files::is_file(source)? {
+        return read_backup(source, settings);
+    }
+    refuse_lost_journal(source)?;
+    if !files::has_journal(source)? {
         return read_backup(source, settings);
     }
 
     let _lock = files::lock_for_reading(source)?;
     let read = read(source, settings, &LoadProgress::default())?;
     Ok(read.map(|(watched, _)| watched))
+}
+
+/// A backup can have a snapshot's name, and a first start may end before it has created its journal. So a
+/// journal counts as lost only if the lock file says that there was one.
+fn refuse_lost_journal(directory: &Path) -> Result<(), OpenError> {
+    let Some((revision, path)) = files::list(directory, FileKind::Snapshot)?.pop() else {
+        return Ok(());
+    };
+    let journals = files::list(directory, FileKind::Journal)?;
+
+    if journals.iter().all(|(base, _)| *base < revision) && files::expects_journal(directory)? {
+        return Err(OpenError::NoJournal { path });
+    }
+    Ok(())
 }
 
 /// Reads a backup of any name. A Raft node's own data goes before a backup that lies beside it.
@@ -172,6 +194,21 @@ type LastJournal = (Revision, PathBuf, journal::ReadableJournalExtent);
 
 /// Reads the directory, opens the last journal for appending, and puts the settings in force.
 fn load(
+    directory: &Path,
+    settings: &StateSettings,
+    progress: &LoadProgress,
+) -> Result<RecoveredStateAndJournal, OpenError> {
+    refuse_lost_journal(directory)?;
+    if files::list(directory, FileKind::Snapshot)?.is_empty() {
+        files::set_expects_journal(directory, false)?;
+    }
+
+    let recovered = recover(directory, settings, progress)?;
+    files::set_expects_journal(directory, true)?;
+    Ok(recovered)
+}
+
+fn recover(
     directory: &Path,
     settings: &StateSettings,
     progress: &LoadProgress,
@@ -237,6 +274,7 @@ fn last_journal(
             }
         }
         if read.length == 0 || base == head {
+            files::set_expects_journal(directory, false)?;
             std::fs::remove_file(&path).map_err(io_error("remove", &path))?;
         }
     }

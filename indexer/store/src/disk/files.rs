@@ -138,6 +138,26 @@ pub(super) fn has_journal(directory: &Path) -> Result<bool, OpenError> {
     Ok(!list(directory, FileKind::Journal)?.is_empty())
 }
 
+/// Whether a store has had a journal in the directory.
+pub(super) fn expects_journal(directory: &Path) -> Result<bool, OpenError> {
+    let path = directory.join(LOCK);
+    Ok(is_file(&path)? && length(&path)? > 0)
+}
+
+/// The lock file's length says so. That takes no space, so a store also opens on a full disk.
+pub(super) fn set_expects_journal(directory: &Path, expects: bool) -> Result<(), OpenError> {
+    if expects_journal(directory)? == expects {
+        return Ok(());
+    }
+
+    let path = directory.join(LOCK);
+    let written = File::options().write(true).open(&path).and_then(|file| {
+        file.set_len(expects.into())?;
+        file.sync_all()
+    });
+    written.map_err(io_error("write", path))
+}
+
 /// Whether the file is part of a Raft node or an embedded store, whose later changes it lacks.
 pub(super) fn is_own_snapshot(file: &Path) -> Result<bool, OpenError> {
     let file = file.canonicalize().map_err(io_error("find", file))?;

@@ -144,6 +144,25 @@ async fn truncated_or_missing_snapshot_is_refused() {
     assert!(matches!(error, OpenError::NoSnapshot { .. }), "{error}");
 }
 
+#[tokio::test]
+async fn own_snapshot_without_its_journal_is_refused_until_it_is_renamed() {
+    let directory = tempfile::tempdir().expect("a directory");
+    written(directory.path()).await;
+    let snapshot = only(directory.path(), "snapshot-");
+    fs::remove_file(only(directory.path(), "journal-")).expect("removed");
+
+    let settings = indexer_store::StateSettings::default();
+    let read = indexer_store::read_directory(directory.path(), &settings);
+    assert!(matches!(read, Err(OpenError::NoJournal { .. })));
+    for _ in 0..2 {
+        let error = open(directory.path()).expect_err("a snapshot alone");
+        assert!(matches!(error, OpenError::NoJournal { .. }), "{error}");
+    }
+
+    fs::rename(snapshot, directory.path().join("backup.kva")).expect("renamed");
+    assert!(open(directory.path()).is_ok());
+}
+
 /// The first bytes of a journal as `src/disk/frame.rs` describes them.
 fn empty_journal(revision: u64) -> Vec<u8> {
     let mut bytes = b"KVAJRNL\n\x01\0\0\0".to_vec();

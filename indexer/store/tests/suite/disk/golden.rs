@@ -70,6 +70,7 @@ async fn is_read(format: u32) {
     let content = content(&store).await.into_iter();
     let plain = |line: &str| {
         line.replace(", markers: [0, 0, 0, 0]", "")
+            .replace(", has_split_groups: false", "")
             .replace(", sweeping: MediumSet(0)", "")
     };
     let content = content.map(|line| plain(&line));

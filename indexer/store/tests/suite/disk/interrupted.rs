@@ -89,3 +89,13 @@ async fn unreadable_backup_fails_the_start_and_is_restored_by_the_next() {
     fs::write(&path, backup().await).expect("written");
     assert_eq!(publishers(directory.path()).await, 1);
 }
+
+#[tokio::test]
+async fn restore_that_ended_before_its_journal_is_completed() {
+    let directory = directory_with("backup.kva", &backup().await);
+    assert_eq!(publishers(directory.path()).await, 1);
+    fs::remove_file(only(directory.path(), "journal-")).expect("removed");
+    fs::write(directory.path().join("LOCK"), "").expect("written");
+
+    assert_eq!(publishers(directory.path()).await, 1);
+}
