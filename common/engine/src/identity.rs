@@ -72,6 +72,8 @@ pub struct KvEventSockets {
     pub host: Option<IpAddr>,
     pub port: u16,
     pub replay_port: Option<u16>,
+    /// Only SGLang has snapshots of its cache.
+    pub snapshot_port: Option<u16>,
     pub topic: String,
 }
 
@@ -267,6 +269,7 @@ impl EngineClient {
             host: self.socket_host(host).ok()?,
             port,
             replay_port: tcp_host_and_port(&settings["replay_endpoint"]).map(|(_, port)| port),
+            snapshot_port: None,
             topic: topic(settings)?,
         })
     }
@@ -285,6 +288,7 @@ impl EngineClient {
                 host: self.socket_host(host).ok()?,
                 port: port("endpoint_port_base")?,
                 replay_port: port("replay_endpoint_port_base"),
+                snapshot_port: port("snapshot_endpoint_port_base"),
                 topic: topic(events)?,
             })
         };
@@ -421,6 +425,11 @@ mod tests {
             {"endpoint_port_base": 65534, "replay_endpoint_port_base": 7, "dp_size": 3}});
         let expected = [(0, 65534, Some(7)), (1, 65535, Some(8))];
         assert_eq!(ports(&client().sglang_sources(&info)), expected);
+
+        info["kv_events"]["snapshot_endpoint_port_base"] = json!(20);
+        let sources = client().sglang_sources(&info);
+        let snapshot_ports = Vec::from_iter(sources.iter().map(|source| source.snapshot_port));
+        assert_eq!(snapshot_ports, [Some(20), Some(21)]);
 
         info["deployment_info"] = json!({"dp_size": 3, "dp_rank": 1});
         assert_eq!(ports(&client().sglang_sources(&info)), expected[1..]);

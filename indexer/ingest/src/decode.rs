@@ -16,7 +16,8 @@
 //!
 //! Rules for all forms:
 //!
-//! - A sequence frame has 8 bytes, big-endian, or 24 with a stream id.
+//! - A sequence frame has 8 bytes, big-endian, or 24 with a stream id. SGLang's `publisher_id`, a
+//!   batch's fourth element, is a stream id too.
 //! - An event may be packed into a byte string, as by llm-d's storage backend.
 //! - Hashes are integers of either sign, or bytes, of which the last eight count, big-endian.
 //! - Missing fields mean no parent, no adapter and the GPU. `block_hashes`, `token_ids` and
@@ -34,6 +35,7 @@ mod fields;
 mod forms;
 mod frame;
 mod reader;
+mod snapshot;
 mod tier;
 mod topic;
 mod unknown_fields;
@@ -47,6 +49,7 @@ pub use frame::{
     FrameError, LiveFrame, REPLAY_END, ReplayFrame, parse_live, parse_replay, replay_request,
 };
 pub use reader::ScratchBuffers;
+pub(crate) use snapshot::{SNAPSHOT_REQUEST, SnapshotFrameError, SnapshotHeader, parse_snapshot};
 pub use tier::InvalidTierEvent;
 pub use topic::{TOPIC_PREFIX, Topic, TopicError};
 pub(crate) use topic::{unclear_port, with_brackets};

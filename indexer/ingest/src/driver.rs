@@ -218,6 +218,7 @@ impl IngestDriver {
                 endpoint,
                 earlier_run_seen_at,
             } => self.publishers.replaced(&endpoint, earlier_run_seen_at),
+            ConnectionEvent::Misnamed(publisher) => self.publishers.misnamed(*publisher),
             ConnectionEvent::Live(burst) => self.publishers.live(burst),
             ConnectionEvent::Closed {
                 connection,

@@ -14,7 +14,7 @@
 //!  receive     a queue, bounded in messages and bytes; when full, the socket is not read
 //!  driver      one task for all publishers             │
 //!  translate   events to changes of the state ◀────────┘
-//!  order       duplicates, gaps, restarts; pure        ◀── replay   what an engine sent before
+//!  order       duplicates, gaps, restarts; pure        ◀── replay   what an engine sent before, or its snapshot
 //!  append      a few batches in flight, no publisher in two
 //!     └── outcomes ──▶ order: cursor, gap, restart
 //!  lease       tells readers which publishers are up to date; renewed in the same batches

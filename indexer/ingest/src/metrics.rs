@@ -36,6 +36,7 @@ pub(crate) struct IngestMetrics {
     pub(crate) restarts: CountersByKind,
     pub(crate) replays: CountersByKind,
     pub(crate) replay_messages: Counter,
+    pub(crate) snapshots: CountersByKind,
     pub(crate) hash_checks: CountersByKind,
     pub(crate) findings: CountersByKind,
     pub(crate) connections: SignedGauge,
@@ -91,6 +92,10 @@ impl IngestMetrics {
                 "kvatlas_ingest_replay_messages",
                 "Messages recovered through replay",
             ),
+            snapshots: CountersByKind(registry.declare(
+                "kvatlas_ingest_snapshots",
+                "Snapshots of engines' caches, by result",
+            )),
             hash_checks: CountersByKind(registry.declare(
                 "kvatlas_ingest_hash_checks",
                 "Blocks, by the result of their hash check",

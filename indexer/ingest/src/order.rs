@@ -23,6 +23,8 @@
 //!   gap.
 //! - A gap that the replay cannot fill, or no replay: `Gap`. The publisher is `suspect`, or
 //!   `partial` if it is new.
+//! - The publisher is not `exact`, and its engine has a snapshot socket: load a snapshot (module
+//!   `snapshot`).
 //! - A lower sequence with a newer timestamp: the state ends the incarnation; replay from 0.
 //! - A lower sequence, or a jump, with an older timestamp: the engine's clock was set back;
 //!   `Reset` of the known incarnation.
@@ -74,6 +76,7 @@ mod downgrade;
 mod engine;
 mod live_order;
 mod recovery;
+mod snapshot;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -88,6 +91,8 @@ pub(crate) use downgrade::LeaseCrossCheckVerdict;
 use downgrade::PendingDowngrade;
 use live_order::{LiveMessageVerdict, RecentLiveMessages};
 use recovery::ReplayRun;
+pub(crate) use snapshot::Snapshot;
+use snapshot::{SnapshotAttempts, SnapshotLoad};
 use stale::StaleSequenceDetector;
 use verification::Verification;
 pub(crate) use verification::has_same_messages;
@@ -157,6 +162,8 @@ enum SequencerPhase {
     /// The incarnation is being ended.
     Resetting,
     Replaying(ReplayRun),
+    /// The engine's snapshot is being appended.
+    Loading(Box<SnapshotLoad>),
 }
 
 #[derive(Debug)]
@@ -186,8 +193,8 @@ pub(crate) struct Sequencer {
     /// Whether a new connection, which no replay verifies, has yet to deliver its first message.
     awaits_first_message: bool,
 
-    // Replays and resets (modules `recovery` and `stale`).
-    /// The number of the newest pause or replay.
+    // Replays, resets and snapshots (modules `recovery`, `stale` and `snapshot`).
+    /// The number of the newest pause, replay or fetch of a snapshot.
     newest_run: u64,
     /// The expected sequence that a replay failed to deliver, and the newest known sequence when
     /// that replay ended.
@@ -202,6 +209,7 @@ pub(crate) struct Sequencer {
     /// Whether the state had no message of the publisher when the newest replay was requested.
     did_replay_begin_empty: bool,
     stale_detector: StaleSequenceDetector,
+    snapshots: SnapshotAttempts,
 
     // The lease protocol (modules `confirmation`, `verification` and `downgrade`).
     confirmation: Confirmation,
@@ -240,6 +248,7 @@ impl Sequencer {
             was_exact_before_absence: false,
             did_replay_begin_empty: false,
             stale_detector: StaleSequenceDetector::default(),
+            snapshots: SnapshotAttempts::default(),
 
             confirmation: Confirmation::default(),
             verification: None,
@@ -259,6 +268,7 @@ impl Sequencer {
     /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an
     /// unobserved restart, even if the engine is idle. Live messages wait meanwhile.
     pub(crate) fn connected(&mut self) {
+        self.abandon_snapshot();
         self.connections_opened += 1;
         self.live_incarnation = None;
         self.confirmation.connected();
@@ -325,6 +335,8 @@ impl Sequencer {
         self.verification = None;
         self.confirmation.lacks_replay = false;
         self.confirmation.dropped = None;
+        self.snapshots
+            .note_live(&pending, self.settings.held_messages, has_capacity);
         if matches!(self.phase, SequencerPhase::Live) {
             self.ready.push_back(AppendQueueItem::Message(pending));
         } else {
@@ -360,6 +372,9 @@ impl Sequencer {
     pub(crate) fn done(&mut self, work: Work, outcome: &Outcome) {
         self.is_command_in_flight = false;
         self.restart_cross_check();
+        if self.involves_load() {
+            return self.snapshot_step_done(&work, outcome);
+        }
         if outcome.restarted && matches!(work, Work::Messages(_)) {
             self.notes.push(SequencerDiagnosticEvent::Restarted);
         }
@@ -395,6 +410,9 @@ impl Sequencer {
                 // An empty gap leaves the expected sequence missing, so its failed replay still
                 // counts.
                 self.failed_replay.take_if(|(expected, _)| *expected < next);
+                if before.is_some_and(|before| before.trust == Trust::Exact) {
+                    self.snapshots.note_new_loss();
+                }
             }
             Work::Reset { .. } | Work::Restart { .. } => self.after_reset(),
             Work::Messages(messages) => self.messages_done(messages, outcome, before),
@@ -477,13 +495,13 @@ impl Sequencer {
             && matches!(self.phase, SequencerPhase::Live)
     }
 
-    /// Whether a replay is pending or running.
+    /// Whether a replay is pending or running, or a snapshot is being loaded.
     pub(crate) fn recovering(&self) -> bool {
         !matches!(self.phase, SequencerPhase::Live)
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
-        self.held.bytes()
+        self.held.bytes() + self.snapshots.held_bytes()
     }
 
     pub(crate) fn ready_bytes(&self) -> usize {

@@ -218,12 +218,13 @@ impl PoolFollower {
             model,
             topic,
             replay,
+            snapshot,
             is_first_rank,
             ..
         } = subscription.clone();
         tracing::info!(%publisher, ?sockets, replay, "connecting to the engine's events");
 
-        let resolver = PublisherResolver::pooled(publisher, model, topic, replay);
+        let resolver = PublisherResolver::pooled(publisher, model, topic, replay, snapshot);
         let context = Arc::clone(&self.context);
         let (sockets, current) = watch::channel(sockets);
         let stop = context.stop.child_token();

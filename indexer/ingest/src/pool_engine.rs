@@ -49,6 +49,7 @@ pub struct RankSockets {
     pub host: Option<IpAddr>,
     pub port: u16,
     pub replay_port: Option<u16>,
+    pub snapshot_port: Option<u16>,
     pub topic: String,
 }
 

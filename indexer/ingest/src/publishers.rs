@@ -7,6 +7,7 @@ mod decode_steps;
 mod idle;
 mod lease;
 mod pacer;
+mod snapshots;
 mod tracked;
 
 pub(crate) use cursor_checks::PendingCursorCheck;
@@ -249,6 +250,9 @@ impl Publishers {
                     let model = &known.translator.model().name;
                     known.sequencer.confirm_empty(model, known.is_pooled);
                 }
+            }
+            ReplayUpdate::Snapshot(fetched) => {
+                known.snapshot_fetched(publisher, run, *fetched, context);
             }
             ReplayUpdate::Absent => {}
             ReplayUpdate::Paused => known.sequencer.paused(run),
@@ -533,6 +537,7 @@ impl Publishers {
 
         known.report_notes(publisher, &self.context);
         start_replay_tasks(known, publisher, &self.replayer);
+        known.start_snapshot_task(publisher, &self.replayer);
 
         let is_held_back =
             has_lease && self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();

@@ -3,6 +3,7 @@
 
 pub(crate) mod dial;
 pub(crate) mod queue;
+mod rank_ports;
 pub(crate) mod resolver;
 pub(crate) mod senders;
 
@@ -32,6 +33,7 @@ use crate::zmtp::{
     SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
 use queue::{ConnectionEvent, ConnectionId, MessageBurst, PublisherMessages, QueueSender};
+use rank_ports::RankPorts;
 use resolver::{LastStreamCache, PublisherResolver, PublisherStreamDescriptor, ip_of};
 use senders::{CountedConnection, SenderCheck, Senders};
 
@@ -233,6 +235,7 @@ impl ReceiveContext {
             has_dropped_events: false,
             share: self.queue.share(),
             cache: LastStreamCache::default(),
+            rank_ports: RankPorts::new(self.senders.pool()),
             payloads: PayloadReader::new(self.payloads.clone()),
         };
         let given_up = async {
@@ -300,6 +303,7 @@ struct Receiver<'a> {
     has_dropped_events: bool,
     share: SharedMemoryBudget,
     cache: LastStreamCache,
+    rank_ports: RankPorts,
     payloads: PayloadReader,
 }
 
@@ -323,6 +327,13 @@ impl Receiver<'_> {
                 () = &mut stopped, if dialler == ConnectingSide::Engine => break,
                 incoming = connection.receive_or_sign() => incoming?,
             };
+            // The heartbeats of this connection would go on confirming the wrong publisher.
+            if let Some(publisher) = self.rank_ports.take_misnamed() {
+                let misnamed = ConnectionEvent::Misnamed(Box::new(publisher));
+                self.context.queue.send(misnamed).await;
+                return Err(ZmtpError::Closed);
+            }
+
             let is_queued = match incoming {
                 MessageOrHeartbeat::Message(first) => {
                     let messages = std::iter::once(first.frames).chain(connection.buffered());
@@ -432,7 +443,7 @@ impl Receiver<'_> {
         let resolved = self
             .cache
             .resolve(self.resolver, topic, received.rank(), self.id.remote);
-        match resolved {
+        match resolved.map(|named| self.rank_ports.correct(named)) {
             Ok(stream) => self.may_speak_for(&stream).then_some((stream, received)),
             Err(error) => {
                 self.reject(error.label(), || FindingText {

@@ -1,4 +1,4 @@
-//! Requests past messages from an engine's replay socket.
+//! Requests past messages from an engine's replay socket, and its cache from its snapshot socket.
 //!
 //! A ROUTER drops what its queue cannot take. Such a hole in the answer ends the attempt, and the
 //! next attempt starts at the last message received. An attempt that made progress restarts the
@@ -9,6 +9,7 @@
 //! timeout, never the time spent waiting for the store.
 
 mod fairness;
+mod snapshot;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use indexer_store::Backoff;
 use proto_model::{Cursor, Publisher};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +35,7 @@ use crate::zmtp::{
     MemoryReservation, MessageLimits, SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
 use fairness::{PerHostLimit, ReplayWaitBudget};
+pub(crate) use snapshot::{FetchedSnapshot, SnapshotError};
 
 /// Capacity of the channel from replays to the driver.
 const REPLAY_QUEUE: usize = 1024;
@@ -77,6 +79,7 @@ pub(crate) enum ReplayUpdate {
     /// With its topic, if the engine sends one.
     Message(Box<ReceivedMessage>, Option<Box<[u8]>>),
     Ended(ReplayEnd),
+    Snapshot(Box<Result<FetchedSnapshot, SnapshotError>>),
     /// The pause before a replay is over.
     Paused,
     /// The replay socket answers again.
@@ -87,8 +90,8 @@ pub(crate) enum ReplayUpdate {
 
 /// Why a replay failed.
 #[derive(Debug, thiserror::Error)]
-enum ReplayError {
-    #[error("cannot use the replay socket")]
+pub(crate) enum ReplayError {
+    #[error("cannot use the socket")]
     Connection(#[from] ZmtpError),
     #[error("no connection within {0:?}")]
     Connect(Duration),
@@ -113,9 +116,8 @@ impl ReplayError {
     }
 }
 
-/// Starts replays and limits the resources that they share.
 #[derive(Debug, Clone)]
-pub(crate) struct Replayer {
+struct ConnectionLimits {
     running_per_host: PerHostLimit,
     /// Connections of one host, open or connecting.
     open_per_host: PerHostLimit,
@@ -123,6 +125,29 @@ pub(crate) struct Replayer {
     open: Arc<Semaphore>,
     /// Running replays, counted after the handshake.
     slots: Arc<Semaphore>,
+}
+
+impl ConnectionLimits {
+    fn new(parallel: usize) -> Self {
+        let slots = parallel.min(Semaphore::MAX_PERMITS);
+        let open = slots.saturating_mul(OPEN_PER_SLOT);
+        Self {
+            running_per_host: PerHostLimit::new(1),
+            open_per_host: PerHostLimit::new(OPEN_PER_HOST),
+            open: Arc::new(Semaphore::new(open.min(Semaphore::MAX_PERMITS))),
+            slots: Arc::new(Semaphore::new(slots)),
+        }
+    }
+}
+
+/// Starts replays and limits the resources that they share.
+#[derive(Debug, Clone)]
+pub(crate) struct Replayer {
+    replay_limits: ConnectionLimits,
+    /// A snapshot must not wait for the replay that it makes needless.
+    snapshot_limits: ConnectionLimits,
+    /// For snapshots, until they are in the store.
+    snapshot_memory: SharedMemoryBudget,
     limits: MessageLimits,
     /// For large messages that are being received.
     receiving: SharedMemoryBudget,
@@ -146,15 +171,12 @@ impl Replayer {
         stop: CancellationToken,
     ) -> (Self, mpsc::Receiver<ReplayUpdateEnvelope>) {
         let (updates, replayed) = mpsc::channel(REPLAY_QUEUE);
-        let slots = settings.parallel_replays.min(Semaphore::MAX_PERMITS);
-        let open = slots.saturating_mul(OPEN_PER_SLOT);
         let queue_bytes = settings.queue_budget();
 
         let replayer = Self {
-            running_per_host: PerHostLimit::new(1),
-            open_per_host: PerHostLimit::new(OPEN_PER_HOST),
-            open: Arc::new(Semaphore::new(open.min(Semaphore::MAX_PERMITS))),
-            slots: Arc::new(Semaphore::new(slots)),
+            replay_limits: ConnectionLimits::new(settings.parallel_replays),
+            snapshot_limits: ConnectionLimits::new(settings.parallel_replays),
+            snapshot_memory: SharedMemoryBudget::new(queue_bytes),
             limits: MessageLimits::new(settings.message_bytes),
             receiving: SharedMemoryBudget::new(queue_bytes),
             queue: SharedMemoryBudget::new(queue_bytes),
@@ -320,6 +342,16 @@ impl Replayer {
         address: &TcpAddress,
         request: ReplayRequest,
     ) -> Result<(), ReplayError> {
+        let (mut connection, _permits) = self.open(address, &self.replay_limits).await?;
+        self.read_replay(&mut connection, publisher, request).await
+    }
+
+    /// The permits must be kept for as long as the connection.
+    async fn open(
+        &self,
+        address: &TcpAddress,
+        limits: &ConnectionLimits,
+    ) -> Result<(ZmtpConnection, [OwnedSemaphorePermit; 4]), ReplayError> {
         let addresses = self
             .with_timeout(async { Ok(address.resolve().await?) })
             .await?;
@@ -328,31 +360,19 @@ impl Replayer {
         };
 
         // A connection needs a permit of its host, and then one of the ingestor.
-        let _open_at_host = self
-            .open_per_host
-            .acquire(host)
-            .await
-            .ok_or(ReplayError::Stopped)?;
-        let _open = self
-            .open
-            .acquire()
-            .await
-            .map_err(|_| ReplayError::Stopped)?;
-        let mut connection = self.with_timeout(self.connect(&addresses)).await?;
+        let open_at_host = limits.open_per_host.acquire(host).await;
+        let open = Arc::clone(&limits.open).acquire_owned().await.ok();
+        let connection = self.with_timeout(self.connect(&addresses)).await?;
 
-        // The replay itself needs two more permits. They are taken after the handshake, so a host
+        // The request itself needs two more permits. They are taken after the handshake, so a host
         // that never completes one cannot occupy them.
-        let _running_at_host = self
-            .running_per_host
-            .acquire(host)
-            .await
-            .ok_or(ReplayError::Stopped)?;
-        let _slot = self
-            .slots
-            .acquire()
-            .await
-            .map_err(|_| ReplayError::Stopped)?;
-        self.read_replay(&mut connection, publisher, request).await
+        let running_at_host = limits.running_per_host.acquire(host).await;
+        let slot = Arc::clone(&limits.slots).acquire_owned().await.ok();
+
+        match [open_at_host, open, running_at_host, slot] {
+            [Some(a), Some(b), Some(c), Some(d)] => Ok((connection, [a, b, c, d])),
+            _ => Err(ReplayError::Stopped),
+        }
     }
 
     async fn with_timeout<T>(
@@ -389,13 +409,9 @@ impl Replayer {
         let mut last: Option<u64> = None;
         let mut payloads = PayloadReader::new(self.payloads.clone());
         loop {
-            let since = Instant::now();
-            let received = tokio::time::timeout(pace.next_timeout(), connection.receive())
-                .await
-                .map_err(|_| ReplayError::Silence(self.timeout))??;
+            let received = pace.receive(connection).await?;
             let frames = received.frames;
             let size = frames.iter().map(|frame| frame.len()).sum();
-            pace.record(since.elapsed(), size);
 
             let ReplayFrame::Message {
                 sequence,

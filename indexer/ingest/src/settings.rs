@@ -47,8 +47,8 @@ pub struct IngestSettings {
     /// The maximum number of messages waiting to be processed. While the queue is full, the
     /// ingestor stops reading its sockets.
     pub queue_messages: usize,
-    /// The maximum total size of messages waiting to be processed. Partly received messages and
-    /// replays each have a separate budget of the same size. Default: 1/32 of memory.
+    /// The maximum total size of messages waiting to be processed. Partly received messages,
+    /// replays and snapshots each have a separate budget of the same size. Default: 1/32 of memory.
     pub queue_bytes: Option<ByteSize>,
     /// The memory for tracking the blocks that `medium_lifetimes` expires, at 64 bytes per block.
     /// Each cache tier of each engine gets an equal share. When a share is full, its oldest blocks

@@ -302,6 +302,8 @@ kinds! {
         EngineTooOld = "engine_too_old",
         /// A replay socket delivers nothing
         NoReplay = "no_replay",
+        /// An engine's snapshot of its cache cannot be used
+        NoSnapshot = "no_snapshot",
         /// Nothing publishes at a configured address
         NotConnected = "not_connected",
         /// Two engines have one socket

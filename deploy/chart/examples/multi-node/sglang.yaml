@@ -17,7 +17,7 @@ spec:
         enableServiceLinks: false
         containers:
         - name: sglang
-          image: lmsysorg/sglang:v1.0.1
+          image: lmsysorg/sglang:v1.0.2
           command: [python3, -m, sglang.launch_server]
           args:
           - --model-path=deepseek-ai/DeepSeek-V3
@@ -32,7 +32,7 @@ spec:
           - --enable-metrics
           - --enable-cache-report
           # Each rank adds its number to both ports, and listens in its own pod.
-          - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
+          - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5800"}'
           env:
           - {name: HF_HOME, value: /weights}
           - name: SGLANG_HOST_IP

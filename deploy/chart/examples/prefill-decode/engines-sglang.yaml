@@ -1,5 +1,5 @@
 # SGLang as prefill engines and as decode engines (docs/guides/engines/disaggregated-prefill.md).
-# Replace SGLANG_IMAGE with an image that has SGLang 1.0.1 and NIXL.
+# Replace SGLANG_IMAGE with an image that has SGLang 1.0.2 and NIXL.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,7 +26,7 @@ spec:
         - --enable-cache-report
         - --disaggregation-mode=prefill
         - --disaggregation-transfer-backend=nixl
-        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
+        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5800"}'
         env:
         - name: SGLANG_HOST_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -68,7 +68,7 @@ spec:
         - --enable-cache-report
         - --disaggregation-mode=decode
         - --disaggregation-transfer-backend=nixl
-        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700"}'
+        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5800"}'
         env:
         - name: SGLANG_HOST_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}

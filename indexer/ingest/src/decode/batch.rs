@@ -1,6 +1,6 @@
 //! One payload: a MessagePack batch of events.
 
-use proto_model::{EngineHash, Medium, Timestamp};
+use proto_model::{EngineHash, Medium, StreamId, Timestamp};
 use rmp::Marker;
 
 use super::error::BatchOrEventError;
@@ -24,6 +24,8 @@ const WIDE_BYTES: usize = 9;
 pub struct DecodedBatchMetadata {
     pub timestamp: Timestamp,
     pub data_parallel_rank: Option<u32>,
+    /// The `publisher_id` of an SGLang with a snapshot socket.
+    pub stream: Option<StreamId>,
     /// The events that could not be used, in order. If there are any, the publisher's
     /// memberships are uncertain.
     pub errors: Vec<EventError>,
@@ -46,7 +48,8 @@ pub enum DecodedItem<'a> {
 }
 
 /// Reads a payload and passes each event to `visit`. A payload is `[ts, events]`, `[ts, events,
-/// rank]`, or a map with the fields `ts`, `events` and `data_parallel_rank`.
+/// rank]`, `[ts, events, rank, publisher_id]`, or a map with the fields `ts`, `events` and
+/// `data_parallel_rank`.
 ///
 /// All events reuse the vectors in `spare`, so only strings allocate. After an error, the caller
 /// must discard the events visited so far.
@@ -71,6 +74,7 @@ pub fn decode_batch(
         visit,
         timestamp: None,
         rank: None,
+        stream: None,
         has_events: false,
         errors: Vec::new(),
         unknown_fields: UnknownFields::default(),
@@ -154,6 +158,7 @@ struct PartlyDecodedBatch<V> {
     visit: V,
     timestamp: Option<Timestamp>,
     rank: Option<u32>,
+    stream: Option<StreamId>,
     has_events: bool,
     errors: Vec<EventError>,
     unknown_fields: UnknownFields,
@@ -168,6 +173,7 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
                     0 => self.timestamp = Some(read_time(reader)?),
                     1 => self.read_events(reader)?,
                     2 => self.read_rank(reader)?,
+                    3 => self.read_stream(reader)?,
                     _ => self.skip(None, reader)?,
                 }
             }
@@ -203,6 +209,21 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
     fn read_rank(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
         self.rank = value::optional_u32(reader, "data_parallel_rank")?;
         Ok(())
+    }
+
+    /// Anything but a stream id is an unknown field.
+    fn read_stream(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
+        let start = reader.position();
+        let marker = reader.marker()?;
+        if let Some(length) = reader.bytes_length(marker)?
+            && let Ok(id) = reader.take(length)?.try_into()
+        {
+            self.stream = Some(StreamId(id));
+            return Ok(());
+        }
+
+        reader.rewind(start);
+        self.skip(None, reader)
     }
 
     fn read_events(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), BatchOrEventError> {
@@ -285,6 +306,7 @@ impl<V: FnMut(DecodedItem<'_>)> PartlyDecodedBatch<V> {
         Ok(DecodedBatchMetadata {
             timestamp,
             data_parallel_rank: self.rank,
+            stream: self.stream,
             errors: self.errors,
             unknown_fields: self.unknown_fields,
         })

@@ -16,7 +16,7 @@ use crate::translate::pending::PendingMessage;
 #[derive(Debug, Default)]
 pub(super) struct Confirmation {
     /// The newest sign of life.
-    received: Option<Instant>,
+    pub(super) received: Option<Instant>,
     confirmed: Option<Instant>,
     /// The newest sign of life at which nothing was left to append.
     caught_up: Option<Instant>,

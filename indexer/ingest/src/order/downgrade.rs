@@ -18,7 +18,8 @@
 //! the missing messages. So the cursor is read once more before a `Gap`.
 //!
 //! The same holds before a `Restart`. It names its incarnation, but a publisher that has expired
-//! and returned counts its incarnations anew. So it is dropped if others have moved the cursor.
+//! and returned counts its incarnations anew. So it is dropped if others have moved the cursor. So is
+//! a `Reset` for messages that another ingestor's load of a snapshot may have made stale.
 
 use proto_model::Cursor;
 use tokio::time::Instant;
@@ -62,6 +63,14 @@ impl Sequencer {
         if self.settings.is_alone {
             self.uphold_downgrade();
         }
+    }
+
+    /// The queued steps go to the store whatever other ingestors hear.
+    pub(super) fn waive_cross_check(&mut self) {
+        self.downgrade = PendingDowngrade {
+            is_upheld: true,
+            ..PendingDowngrade::default()
+        };
     }
 
     /// A new connection or a new outcome needs a new cross-check.
@@ -128,7 +137,9 @@ impl Sequencer {
     fn is_restart_next(&self) -> bool {
         matches!(
             self.ready.front(),
-            Some(AppendQueueItem::Reset(ResetCause::Ended(_)))
+            Some(AppendQueueItem::Reset(
+                ResetCause::Ended(_) | ResetCause::Stale(_)
+            ))
         )
     }
 
@@ -140,7 +151,9 @@ impl Sequencer {
         }
 
         self.downgrade = PendingDowngrade::default();
-        self.ready.pop_front();
+        if let Some(AppendQueueItem::Reset(ResetCause::Stale(_))) = self.ready.pop_front() {
+            self.stale_detector = Default::default();
+        }
         self.after_reset();
         true
     }

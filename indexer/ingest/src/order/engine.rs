@@ -27,6 +27,7 @@ impl Sequencer {
         if !is_connected {
             self.held.take();
         }
+        self.abandon_snapshot();
         if !matches!(self.phase, SequencerPhase::Live | SequencerPhase::Resetting) {
             self.release_unverified();
         }

@@ -16,7 +16,7 @@ const UNKNOWN_TIME: Timestamp = Timestamp(0);
 pub(super) struct ReplayRun {
     number: u64,
     /// The sequence that the state expected when the replay began.
-    expected: u64,
+    pub(super) expected: u64,
     /// The first sequence that was requested.
     from: u64,
     failures: u32,
@@ -127,7 +127,7 @@ impl Sequencer {
 
         let is_unfillable = match &self.phase {
             // These messages belong to the incarnation that is being ended.
-            SequencerPhase::Resetting => return,
+            SequencerPhase::Resetting | SequencerPhase::Loading(_) => return,
             // These messages predate the newest connection. The replay that is about to be
             // requested will return them if the engine has not restarted.
             SequencerPhase::Pausing { .. } | SequencerPhase::Asking { .. } => {
@@ -220,6 +220,7 @@ impl Sequencer {
             return;
         }
 
+        self.snapshots.note_stream(&pending);
         let message = &pending.message;
         let sequence = message.sequence;
         let is_first = current.last.is_none();
@@ -399,8 +400,11 @@ fn is_newer(message: &Message, (sequence, timestamp): (u64, Timestamp)) -> bool 
 /// The replay was requested from one message before the cursor.
 fn reveals_restart(message: &Message, cursor: &Cursor) -> bool {
     // The state has a later timestamp for this or an earlier sequence: the engine restarted and its
-    // clock went back. (If this message is newer, the state detects the restart itself.)
-    let older = message.timestamp < cursor.timestamp && message.timestamp != UNKNOWN_TIME;
+    // clock went back. (If this message is newer, the state detects the restart itself. It also
+    // compares stream ids, whose cursor has a later time after a snapshot.)
+    let older = message.timestamp < cursor.timestamp
+        && message.timestamp != UNKNOWN_TIME
+        && message.stream.is_none();
     if message.sequence.saturating_add(1) >= cursor.next && older {
         return true;
     }

@@ -2,7 +2,7 @@
 
 use proto_model::{Cursor, Outcome};
 
-use super::work::AppendQueueItem;
+use super::work::{AppendQueueItem, ResetCause};
 use super::{Sequencer, SequencerDiagnosticEvent, SequencerPhase, position};
 use crate::translate::pending::PendingMessage;
 
@@ -42,6 +42,7 @@ impl Sequencer {
         outcome: &Outcome,
         before: Option<Cursor>,
     ) {
+        let is_identified = has_stream_id(&messages);
         let joined_at = messages.iter().rposition(|message| message.unverified);
         let uncertain =
             joined_at.is_some_and(|index| is_applied_by_sequence_alone(index, outcome, &messages));
@@ -61,8 +62,14 @@ impl Sequencer {
         }
 
         self.finish_messages(messages, outcome);
-        if uncertain {
+        // The stream id of an engine with snapshots shows a restart by itself.
+        if uncertain && !(is_identified && self.snapshots.is_offered()) {
             self.mark_suspect();
+        }
+
+        // Another ingestor's load of a snapshot may be unfinished.
+        if outcome.stale > 0 && outcome.applied == 0 && is_identified {
+            self.cursor_moved();
         }
 
         // The state has moved without these messages, so another ingestor delivers them.
@@ -128,7 +135,12 @@ impl Sequencer {
     fn reset_and_retry(&mut self, messages: Vec<PendingMessage>) {
         let sequences = messages.iter().map(|message| message.message.sequence);
         self.stale_detector.reset_for(sequences.max().unwrap_or(0));
-        self.notes.push(SequencerDiagnosticEvent::ClockWentBack);
+        let cause = if self.snapshots.is_offered() && has_stream_id(&messages) {
+            ResetCause::Stale(self.incarnation())
+        } else {
+            self.notes.push(SequencerDiagnosticEvent::ClockWentBack);
+            ResetCause::Contradicted(self.incarnation())
+        };
 
         let waiting = self.ready.take_messages().chain(self.held.take());
         let live: Vec<PendingMessage> = messages
@@ -136,7 +148,7 @@ impl Sequencer {
             .chain(waiting)
             .filter(|message| !message.replayed)
             .collect();
-        self.reset();
+        self.reset_because(cause);
         self.hold(live, self.held_limit());
     }
 
@@ -145,6 +157,11 @@ impl Sequencer {
             .push_front(AppendQueueItem::MarkSuspect(self.incarnation()));
         self.propose_downgrade(SequencerDiagnosticEvent::MarkedSuspect);
     }
+}
+
+fn has_stream_id(messages: &[PendingMessage]) -> bool {
+    let last = messages.last();
+    last.is_some_and(|last| last.message.stream.is_some())
 }
 
 /// The leading messages of a command that the state has dealt with.

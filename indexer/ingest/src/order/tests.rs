@@ -3,4 +3,5 @@ mod joining;
 mod losses;
 mod model;
 mod replays;
+mod snapshots;
 mod steps;

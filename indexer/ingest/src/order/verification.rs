@@ -31,8 +31,9 @@ impl Sequencer {
 
     /// Whether the state's cursor is to be read once nothing else is to be appended.
     pub(super) fn asks_cursor(&self) -> bool {
-        match self.phase {
+        match &self.phase {
             SequencerPhase::Asking { .. } => true,
+            SequencerPhase::Loading(load) => load.asks_cursor(),
             SequencerPhase::Live => self.verification.is_some(),
             _ => false,
         }

@@ -64,7 +64,14 @@ impl Sequencer {
         if self.is_command_in_flight || self.awaits_cross_check() {
             return None;
         }
-        let work = self.next_work(messages, bytes)?;
+
+        // A step of a snapshot's load is one command.
+        let work = if self.is_loading_snapshot() {
+            self.next_work(usize::MAX, usize::MAX)?
+        } else {
+            self.next_work(messages, bytes)?
+        };
+        self.note_step_taken();
         self.is_command_in_flight = true;
         Some(work)
     }
@@ -109,7 +116,8 @@ impl Sequencer {
                     self.after_reset();
                     return self.next_work(messages, bytes);
                 };
-                if self.may_append_restart && !matches!(cause, ResetCause::Contradicted(_)) {
+                let keeps_floor = matches!(cause, ResetCause::Ended(_) | ResetCause::Placeholder);
+                if self.may_append_restart && keeps_floor {
                     return Some(Work::Restart { incarnation });
                 }
                 Some(Work::Reset { incarnation })
@@ -132,6 +140,10 @@ impl Sequencer {
     /// Requeues, at the front, a command that was not appended.
     pub(crate) fn put_back(&mut self, work: Work) {
         self.is_command_in_flight = false;
+        if !self.note_step_returned() {
+            return;
+        }
+
         match work {
             Work::Messages(messages) => self.put_messages_back(messages),
             Work::Gap { incarnation, next } if incarnation == self.incarnation() => {
@@ -231,6 +243,8 @@ pub(crate) enum SequencerDiagnosticEvent {
     ReplayGivenUp,
     /// The replay socket did not answer.
     ReplayUnanswered,
+    /// The state has all of the engine's snapshot.
+    SnapshotLoaded,
     /// The state refused the publisher.
     Refused,
 }
@@ -254,6 +268,8 @@ pub(super) type KnownIncarnation = Option<Incarnation>;
 pub(super) enum ResetCause {
     /// The engine's messages do not fit the stored ones, perhaps because its clock went back.
     Contradicted(KnownIncarnation),
+    /// The same, or another ingestor is loading a snapshot.
+    Stale(KnownIncarnation),
     /// The stored blocks are out of date, and nothing suggests that the engine's clock went back.
     Ended(KnownIncarnation),
     /// The incarnation has only the placeholder that made the publisher known.
@@ -264,7 +280,9 @@ impl ResetCause {
     /// The incarnation to end, where the state has this cursor.
     fn ends(self, cursor: Cursor) -> Option<Incarnation> {
         match self {
-            Self::Contradicted(known) | Self::Ended(known) => known.or(Some(cursor.incarnation)),
+            Self::Contradicted(known) | Self::Stale(known) | Self::Ended(known) => {
+                known.or(Some(cursor.incarnation))
+            }
             Self::Placeholder => {
                 let has_only_placeholder = cursor.next == 1 && cursor.timestamp.0 == 0;
                 has_only_placeholder.then_some(cursor.incarnation)
@@ -384,6 +402,20 @@ impl HeldMessages {
         self.bytes += message.bytes();
         self.messages.push_back(message);
         true
+    }
+
+    /// As [`Self::push`], but the oldest message makes room.
+    pub(super) fn push_evicting(
+        &mut self,
+        message: PendingMessage,
+        limit: usize,
+        has_capacity: bool,
+    ) {
+        let is_full = !has_capacity || self.messages.len() >= limit;
+        if is_full && let Some(oldest) = self.messages.pop_front() {
+            self.bytes -= oldest.bytes();
+        }
+        self.push(message, usize::MAX, true);
     }
 
     pub(super) fn take(&mut self) -> VecDeque<PendingMessage> {

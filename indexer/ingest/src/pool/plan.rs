@@ -21,6 +21,7 @@ pub(super) struct Subscription {
     pub(super) is_first_rank: bool,
     pub(super) topic: String,
     pub(super) replay: Option<u16>,
+    pub(super) snapshot: Option<u16>,
     /// The engine's run, since a host that restarts closes no connection. `None` without a replay,
     /// where a needless new connection would lose messages.
     run: Option<u64>,
@@ -59,7 +60,8 @@ impl SubscriptionPlan {
                 if is_taken(socket(rank.port)) || on_other_nodes.iter().copied().any(&is_taken) {
                     continue;
                 }
-                for port in rank.replay_port.into_iter().chain([rank.port]) {
+                let ports = [Some(rank.port), rank.replay_port, rank.snapshot_port];
+                for port in ports.into_iter().flatten() {
                     by_socket
                         .entry(socket(port))
                         .or_default()
@@ -79,6 +81,7 @@ impl SubscriptionPlan {
                     is_first_rank: first_rank == Some(rank.rank),
                     topic: rank.topic.clone(),
                     replay: rank.replay_port,
+                    snapshot: rank.snapshot_port,
                     run: rank.replay_port.is_some().then_some(engine.run),
                 };
                 wanted.push((subscription, on_other_nodes));
@@ -96,9 +99,9 @@ impl SubscriptionPlan {
             if is_contested(socket) {
                 continue;
             }
-            subscription
-                .replay
-                .take_if(|port| is_contested(SocketAddr::new(socket.ip(), *port)));
+            for port in [&mut subscription.replay, &mut subscription.snapshot] {
+                port.take_if(|port| is_contested(SocketAddr::new(socket.ip(), *port)));
+            }
 
             // Another node may be an engine of its own, with the same ports.
             sockets.retain(|other| !by_socket.contains_key(other));
@@ -162,10 +165,12 @@ pub(super) fn findings(contested: EnginesBySocket) -> BTreeMap<String, FindingTe
                 "{} name this port, so it is used for none",
                 engines.join(" and ")
             ),
-            expected: "ports for events and replays that belong to one engine".to_owned(),
-            fix: "give each engine an endpoint and a replay_endpoint of its own; behind a \
-                     mapping of ports, name the outer ones with --connect"
+            expected: "ports for events, replays and snapshots that belong to one engine"
                 .to_owned(),
+            fix:
+                "give each engine an endpoint, a replay_endpoint and any snapshot_endpoint of its \
+                     own; behind a mapping of ports, name the outer ones with --connect"
+                    .to_owned(),
         };
         (format!("tcp://{socket}"), description)
     };

@@ -50,6 +50,8 @@ impl Publishers {
         for publisher in &open.publishers {
             if let Some(known) = self.known.get_mut(publisher) {
                 known.sequencer.alive(time);
+                // Nothing else ends an idle publisher's wait for its next snapshot.
+                known.start_snapshot_task(publisher, &self.replayer);
             }
         }
     }
@@ -114,6 +116,7 @@ impl Publishers {
             }
 
             known.is_joining = true;
+            known.set_snapshot_socket(stream.snapshot.clone());
             known.sequencer.connected();
             known.sequencer.inherit_confirmation(heard_idle_at);
             if let Some(alive_at) = alive_at {
@@ -150,6 +153,7 @@ impl Publishers {
             if known.connections.is_empty() {
                 findings.clear(FindingKind::UnknownSource, &subject);
                 findings.clear(FindingKind::SharedSocket, &subject);
+                findings.clear(FindingKind::NoSnapshot, &subject);
                 self.disconnect(publisher);
             }
         }
@@ -161,6 +165,7 @@ impl Publishers {
         let waits_for_return = self.settings.is_alone && !self.lease.is_in_use();
 
         let is_lost = self.update(&publisher, |known, _| {
+            known.set_snapshot_socket(None);
             if let Some(watch) = known.replay_watch.take() {
                 watch.abort();
             }
@@ -200,6 +205,14 @@ impl Publishers {
                     known.sequencer.absent();
                 }
             }
+        });
+    }
+
+    /// Ends the blocks of a publisher whose messages and replay were another one's.
+    pub(crate) fn misnamed(&mut self, publisher: Publisher) {
+        self.update(&Arc::new(publisher), |known, _| {
+            known.lose_replay();
+            known.sequencer.replaced();
         });
     }
 

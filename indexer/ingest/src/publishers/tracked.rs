@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::finding::FindingKind;
-use proto_model::{Cursor, Incarnation, Publisher};
+use proto_model::{Cursor, Incarnation, Publisher, Trust};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -45,7 +45,7 @@ pub struct PublisherStatusSnapshot {
     pub replayed: Option<u64>,
     /// Its position, as the store last reported it.
     pub cursor: Option<Cursor>,
-    /// Whether a replay is wanted or runs.
+    /// Whether a replay is wanted or runs, or a snapshot is on its way.
     pub replaying: bool,
     /// Whether it has a replay address.
     pub replayable: bool,
@@ -88,6 +88,11 @@ pub(crate) struct TrackedPublisher {
     pub(crate) replay_task: Option<AbortHandle>,
     /// The task that probes an unresponsive replay socket.
     pub(crate) replay_watch: Option<AbortHandle>,
+    /// The engine's snapshot socket, while it is connected.
+    pub(crate) snapshot: Option<TcpAddress>,
+    pub(crate) snapshot_task: Option<AbortHandle>,
+    /// The reservations of the snapshot that is being loaded.
+    pub(crate) snapshot_memory: Vec<MemoryReservation>,
     /// The task that waits for a publisher without a connection to be absent.
     pub(crate) absence_watch: Option<AbortHandle>,
     /// Its newest connection's [`PublisherStreamDescriptor::topic`].
@@ -126,6 +131,7 @@ impl Drop for TrackedPublisher {
             .replay_task
             .iter()
             .chain(&self.replay_watch)
+            .chain(&self.snapshot_task)
             .chain(&self.absence_watch)
         {
             task.abort();
@@ -157,6 +163,9 @@ impl TrackedPublisher {
             replay,
             replay_task: None,
             replay_watch: None,
+            snapshot: None,
+            snapshot_task: None,
+            snapshot_memory: Vec::new(),
             absence_watch: None,
             topic: None,
             is_pooled: false,
@@ -250,13 +259,13 @@ impl TrackedPublisher {
                 metrics.gaps.add("before_start", count);
                 tracing::info!(%publisher, earlier_messages = count, "joined a running engine");
             }
-            SequencerDiagnosticEvent::Revalidated => {
-                for kind in [
-                    FindingKind::Lost,
-                    FindingKind::Unreadable,
-                    FindingKind::ClockWentBack,
-                ] {
-                    findings.clear(kind, &subject());
+            SequencerDiagnosticEvent::Revalidated => clear_findings_of_loss(&subject(), findings),
+            SequencerDiagnosticEvent::SnapshotLoaded => {
+                metrics.snapshots.add("loaded", 1);
+                tracing::info!(%publisher, "loaded the engine's snapshot");
+                let cursor = self.sequencer.cursor();
+                if cursor.is_some_and(|cursor| cursor.trust == Trust::Exact) {
+                    clear_findings_of_loss(&subject(), findings);
                 }
             }
             SequencerDiagnosticEvent::Restarted => {
@@ -333,7 +342,7 @@ impl TrackedPublisher {
             heard: self.heard.map(|(sequence, _)| sequence),
             replayed: self.replayed,
             cursor: self.sequencer.cursor(),
-            replaying: self.sequencer.recovering(),
+            replaying: self.sequencer.recovering() || self.sequencer.is_fetching_snapshot(),
             replayable: self.replay.is_some(),
             is_pooled: self.is_pooled,
             restarts: self.restarts,
@@ -382,6 +391,16 @@ pub(crate) fn check_port(
             .to_owned(),
     };
     findings.add(FindingKind::UnknownSource, &publisher.to_string(), describe);
+}
+
+fn clear_findings_of_loss(subject: &str, findings: &Findings) {
+    for kind in [
+        FindingKind::Lost,
+        FindingKind::Unreadable,
+        FindingKind::ClockWentBack,
+    ] {
+        findings.clear(kind, subject);
+    }
 }
 
 /// The new engine may have other settings. Findings that still apply return with its next event.

@@ -16,7 +16,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use common_server::metrics::SignedGauge;
-use proto_model::Endpoint;
+use proto_model::{Endpoint, Publisher};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::resolver::PublisherStreamDescriptor;
@@ -71,6 +71,8 @@ pub(crate) enum ConnectionEvent {
         earlier_run_seen_at: Option<tokio::time::Instant>,
     },
     Live(MessageBurst),
+    /// This publisher's messages were those of a rank at another port. Its connection ends next.
+    Misnamed(Box<Publisher>),
     Closed {
         connection: ConnectionId,
         /// Whether the ingestor is stopping, and has read the connection to its end.

@@ -20,6 +20,8 @@ pub(crate) struct PublisherStreamDescriptor {
     pub(crate) model: String,
     /// The engine's replay socket.
     pub(crate) replay: Option<TcpAddress>,
+    /// The engine's snapshot socket.
+    pub(crate) snapshot: Option<TcpAddress>,
     /// The remote address, if a topic named the endpoint; `None` if the configuration named it.
     pub(crate) named_by: Option<IpAddr>,
     /// The topic of its messages, where that is known before a replay.
@@ -37,6 +39,8 @@ pub(crate) struct PublisherResolver {
     identity_overrides: bool,
     rank: u32,
     replay: ReplayAddressRule,
+    /// On the connection's remote address.
+    snapshot_port: Option<u16>,
     require_source_address: bool,
     is_pooled: bool,
     /// The topics to subscribe to.
@@ -94,6 +98,7 @@ impl PublisherResolver {
             replay: settings
                 .replay_port
                 .map_or(ReplayAddressRule::Absent, ReplayAddressRule::TopicPort),
+            snapshot_port: None,
             require_source_address: settings.require_source_address,
             is_pooled: false,
             topic_prefix: settings.topic_prefix.clone(),
@@ -126,6 +131,7 @@ impl PublisherResolver {
             identity_overrides: true,
             rank,
             replay,
+            snapshot_port: None,
             require_source_address: false,
             is_pooled: false,
             topic_prefix: settings.topic_prefix.clone(),
@@ -138,6 +144,7 @@ impl PublisherResolver {
         model: String,
         topic: String,
         replay_port: Option<u16>,
+        snapshot_port: Option<u16>,
     ) -> Self {
         Self {
             cluster: publisher.endpoint.cluster().to_owned(),
@@ -145,6 +152,7 @@ impl PublisherResolver {
             identity_overrides: true,
             rank: publisher.rank.0,
             replay: replay_port.map_or(ReplayAddressRule::Absent, ReplayAddressRule::RemotePort),
+            snapshot_port,
             require_source_address: false,
             is_pooled: true,
             topic_prefix: topic,
@@ -232,13 +240,12 @@ impl PublisherResolver {
         rank: u32,
         remote: IpAddr,
     ) -> PublisherStreamDescriptor {
+        let on_remote = |port| TcpAddress::new(&remote.to_canonical().to_string(), port).ok();
         let replay = match &self.replay {
             ReplayAddressRule::Absent => None,
             ReplayAddressRule::Address(address) => Some(address.clone()),
             ReplayAddressRule::TopicPort(port) => replay_address(&endpoint, *port, rank),
-            ReplayAddressRule::RemotePort(port) => {
-                TcpAddress::new(&remote.to_canonical().to_string(), *port).ok()
-            }
+            ReplayAddressRule::RemotePort(port) => on_remote(*port),
         };
 
         PublisherStreamDescriptor {
@@ -248,6 +255,7 @@ impl PublisherResolver {
             },
             model,
             replay,
+            snapshot: self.snapshot_port.and_then(on_remote),
             named_by: None,
             topic: self.is_pooled.then(|| self.topic_prefix.as_str().into()),
             is_pooled: self.is_pooled,

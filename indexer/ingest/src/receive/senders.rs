@@ -60,6 +60,10 @@ impl Senders {
         }
     }
 
+    pub(super) fn pool(&self) -> watch::Receiver<Arc<FollowedPool>> {
+        self.pool.clone()
+    }
+
     pub(super) fn admits(&self, remote: IpAddr) -> bool {
         let is_node = |engine: &PoolEngine| engine.has_node(remote);
         self.allowlist.admits(remote) || self.pool.borrow().engines.iter().any(is_node)
@@ -301,6 +305,7 @@ mod tests {
             },
             model: "m".to_owned(),
             replay: None,
+            snapshot: None,
             named_by: None,
             topic: None,
             is_pooled: false,

@@ -6,7 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use super::ReplayError;
+use crate::zmtp::{ReceivedFrames, ZmtpConnection};
 
 /// A semaphore per host. Keyed by IP address, so that all names of a host share it.
 #[derive(Debug, Clone)]
@@ -71,8 +76,23 @@ impl ReplayWaitBudget {
         }
     }
 
+    /// The next message, if it comes in time.
+    pub(super) async fn receive<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        connection: &mut ZmtpConnection<S>,
+    ) -> Result<ReceivedFrames, ReplayError> {
+        let since = Instant::now();
+        let received = timeout(self.next_timeout(), connection.receive())
+            .await
+            .map_err(|_| ReplayError::Silence(self.silence))??;
+
+        let bytes = received.frames.iter().map(|frame| frame.len()).sum();
+        self.record(since.elapsed(), bytes);
+        Ok(received)
+    }
+
     /// The longest wait for the next message. Earlier messages earn more time.
-    pub(super) fn next_timeout(&self) -> Duration {
+    fn next_timeout(&self) -> Duration {
         let earned = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
         let allowed = self
             .silence
@@ -82,7 +102,7 @@ impl ReplayWaitBudget {
     }
 
     /// Records a message of `bytes` that arrived after a wait of `after`.
-    pub(super) fn record(&mut self, after: Duration, bytes: usize) {
+    fn record(&mut self, after: Duration, bytes: usize) {
         self.waited = self.waited.saturating_add(after);
         let bytes = (bytes as u64).saturating_add(MESSAGE_BYTES);
         self.bytes = self.bytes.saturating_add(bytes);

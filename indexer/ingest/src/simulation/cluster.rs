@@ -380,6 +380,7 @@ fn described(engine: &EngineServer, ingestor: usize) -> PoolEngine {
             rank: 0,
             port,
             replay_port: (engine.kept() > 0).then_some(port + 1),
+            snapshot_port: None,
             topic: String::new(),
         }],
         ranks: vec![0],

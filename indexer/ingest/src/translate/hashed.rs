@@ -160,7 +160,7 @@ impl PayloadReader {
     pub(crate) fn read(
         &mut self,
         sequence: u64,
-        stream: Option<StreamId>,
+        mut stream: Option<StreamId>,
         payload: &[u8],
     ) -> ReceivedMessage {
         let mut message = HashedMessage::default();
@@ -174,6 +174,7 @@ impl PayloadReader {
         let decoded = SPARE.with_borrow_mut(|spare| decode_batch(payload, limits, spare, visit));
         let (timestamp, content) = match decoded {
             Ok(summary) => {
+                stream = stream.or(summary.stream);
                 message.rank = summary.data_parallel_rank;
                 message.errors = summary.errors;
                 message.unknown_fields = summary.unknown_fields;
@@ -192,6 +193,18 @@ impl PayloadReader {
 }
 
 impl HashedMessage {
+    /// An estimate of the memory for its events, if their originals are not kept.
+    pub(crate) fn bytes(&self) -> usize {
+        let lists = self.events.iter().map(|event| match event {
+            HashedEvent::Stored(store) => {
+                store.blocks.len() * size_of::<StoredBlock>() + size_of_val(&store.first_tokens[..])
+            }
+            HashedEvent::Removed { hashes, .. } => size_of_val(&hashes[..]),
+            HashedEvent::Cleared { .. } => 0,
+        });
+        size_of_val(&self.events[..]) + size_of_val(&self.errors[..]) + lists.sum::<usize>()
+    }
+
     pub(crate) fn visit(&mut self, visit: DecodedItem<'_>, keep_originals: bool) {
         match visit {
             // Most messages join into one removal and one store.

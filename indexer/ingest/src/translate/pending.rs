@@ -10,6 +10,9 @@ use crate::translate::ReceivedMessage;
 /// Most key spaces in one command; far below what the state refuses.
 const SPACES_PER_COMMAND: usize = 64;
 
+/// Most blocks in one change of a [`repacked`] message.
+const RUN_BLOCKS: usize = 4096;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PendingMessage {
     /// Its changes name key spaces by their index in `spaces`.
@@ -67,21 +70,82 @@ impl PendingMessage {
 
     /// An estimate of the message's size, in memory and encoded alike.
     pub(crate) fn bytes(&self) -> usize {
-        let changes = self.message.changes.iter().map(|change| match change {
-            Change::Stored { blocks, .. } => 32 + 20 * blocks.len(),
-            Change::StoredInGroup(store) => 96 + 10 * store.skipped.len() + 20 * store.blocks.len(),
-            Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => {
-                24 + 10 * hashes.len()
-            }
-            Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 24,
-        });
-        64 + changes.sum::<usize>()
+        64 + self.message.changes.iter().map(change_bytes).sum::<usize>()
     }
 
     /// Discards the changes and keeps the sequence.
     pub(crate) fn make_unreadable(&mut self) {
         self.message.changes = vec![Change::Unreadable];
         self.spaces.clear();
+    }
+}
+
+fn change_bytes(change: &Change) -> usize {
+    match change {
+        Change::Stored { blocks, .. } => 32 + 20 * blocks.len(),
+        Change::StoredInGroup(store) => 96 + 10 * store.skipped.len() + 20 * store.blocks.len(),
+        Change::StoredByHash { hashes, .. } | Change::Removed { hashes, .. } => {
+            24 + 10 * hashes.len()
+        }
+        Change::Cleared { .. } | Change::GroupExcluded { .. } | Change::Unreadable => 24,
+    }
+}
+
+/// Moves the changes of `messages`, in order, into at most `count_max` placeholders. Each but the last
+/// has at least `bytes`, and more if their number requires it. There is at least one.
+pub(crate) fn repacked(
+    messages: Vec<PendingMessage>,
+    model: &Arc<str>,
+    bytes: usize,
+    count_max: usize,
+) -> Vec<PendingMessage> {
+    let total: usize = messages.iter().map(PendingMessage::bytes).sum();
+    let bytes = bytes.max(total.div_ceil(count_max));
+
+    let mut parts = Vec::new();
+    let mut part = PendingMessage::placeholder(Arc::clone(model));
+    let mut filled = 0;
+    for source in messages {
+        for mut change in source.message.changes.into_iter().flat_map(cut_run) {
+            if filled >= bytes && parts.len() + 1 < count_max {
+                let empty = PendingMessage::placeholder(Arc::clone(model));
+                parts.push(std::mem::replace(&mut part, empty));
+                filled = 0;
+            }
+
+            if let Some(space) = space_of(&mut change) {
+                let named = source.spaces.get(usize::from(*space));
+                *space = named.map_or(u16::MAX, |named| part.space_index(Arc::clone(named)));
+            }
+            filled += change_bytes(&change);
+            part.message.changes.push(change);
+        }
+    }
+
+    parts.push(part);
+    parts
+}
+
+/// Cuts a long run of blocks into equivalent shorter ones.
+fn cut_run(change: Change) -> SmallVec<Change, 1> {
+    match change {
+        Change::Stored {
+            space,
+            medium,
+            group,
+            mut parent,
+            blocks,
+        } if blocks.len() > RUN_BLOCKS => {
+            let pieces = blocks.chunks(RUN_BLOCKS).map(|piece| Change::Stored {
+                space,
+                medium,
+                group,
+                parent: std::mem::replace(&mut parent, piece.last().map(|last| last.hash)),
+                blocks: piece.to_vec(),
+            });
+            pieces.collect()
+        }
+        short => std::iter::once(short).collect(),
     }
 }
 
@@ -148,19 +212,22 @@ fn share_spaces(pending: &mut PendingMessage, spaces: &mut Vec<Arc<KeySpace>>) {
 
 /// Replaces the message's own indexes of key spaces by those of the command.
 fn renumber_spaces(message: &mut Message, indexes: &[u16]) {
-    for change in &mut message.changes {
-        let space = match change {
-            Change::Stored { space, .. } | Change::StoredByHash { space, .. } => space,
-            Change::StoredInGroup(store) => &mut store.space,
-            Change::Removed { .. }
-            | Change::Cleared { .. }
-            | Change::GroupExcluded { .. }
-            | Change::Unreadable => continue,
-        };
+    for space in message.changes.iter_mut().filter_map(space_of) {
         *space = indexes
             .get(usize::from(*space))
             .copied()
             .unwrap_or(u16::MAX);
+    }
+}
+
+fn space_of(change: &mut Change) -> Option<&mut u16> {
+    match change {
+        Change::Stored { space, .. } | Change::StoredByHash { space, .. } => Some(space),
+        Change::StoredInGroup(store) => Some(&mut store.space),
+        Change::Removed { .. }
+        | Change::Cleared { .. }
+        | Change::GroupExcluded { .. }
+        | Change::Unreadable => None,
     }
 }
 
@@ -171,7 +238,9 @@ fn index(position: usize) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use proto_model::{Endpoint, Extras, Medium, Profile, Rank, Timestamp};
+    use proto_model::{
+        Endpoint, EngineHash, Extras, LocalHash, Medium, Profile, Rank, StoredBlock, Timestamp,
+    };
 
     use super::*;
 
@@ -236,6 +305,38 @@ mod tests {
         let (command, taken) = events_command(publisher(), &mut messages);
         assert_eq!((taken, command.spaces.len()), (3, 3));
         assert_eq!(sizes(&command), [16, 32, 32, 64, 16]);
+    }
+
+    #[test]
+    fn repacked_messages_keep_their_key_spaces_and_the_limit_on_their_number() {
+        for (count_max, expected) in [(1000, 5), (3, 2), (1, 1)] {
+            let messages = vec![pending(0, "m", &[16, 32, 64]), pending(0, "m", &[64, 16])];
+
+            let mut parts = repacked(messages, &"m".into(), 1, count_max);
+
+            assert_eq!(parts.len(), expected);
+            let (command, _) = events_command(publisher(), &mut parts);
+            assert_eq!(sizes(&command), [16, 32, 64, 64, 16]);
+        }
+    }
+
+    #[test]
+    fn long_run_is_cut_into_pieces_that_follow_each_other() {
+        let block = |hash| StoredBlock {
+            hash: EngineHash(hash),
+            local: LocalHash(hash),
+        };
+        let run = |parent, hashes: std::ops::Range<u64>| Change::Stored {
+            space: 0,
+            medium: Medium::Gpu,
+            group: 0,
+            parent: Some(EngineHash(parent)),
+            blocks: hashes.map(block).collect(),
+        };
+
+        let pieces = cut_run(run(0, 1..5000));
+
+        assert_eq!(pieces[..], [run(0, 1..4097), run(4096, 4097..5000)]);
     }
 
     #[test]

@@ -57,6 +57,7 @@ pub(crate) fn decode_with(
     let DecodedBatchMetadata {
         timestamp,
         data_parallel_rank,
+        stream: _,
         errors,
         unknown_fields,
     } = summary;

@@ -167,7 +167,7 @@ fn fields<'v, 'a>(
 ) -> Result<Vec<(&'static str, &'v ValueRef<'a>)>, BatchError> {
     match value {
         ValueRef::Array(values) => {
-            let names = ["ts", "events", "rank"].into_iter();
+            let names = ["ts", "events", "rank", "publisher_id"].into_iter();
             Ok(names.chain(std::iter::repeat("")).zip(values).collect())
         }
         ValueRef::Map(pairs) => {
@@ -194,6 +194,7 @@ fn batch(value: &ValueRef<'_>, limits: &DecodeLimits) -> Result<Decoded, BatchEr
             "ts" => timestamp = Some(time(value)?),
             "rank" => rank = number(value, "data_parallel_rank", u32::MAX.into())?,
             "events" => list = Some(events(value, limits, &mut unknown_fields)?),
+            "publisher_id" if matches!(value, ValueRef::Binary(id) if id.len() == 16) => {}
             _ => unknown_fields += 1,
         }
     }

@@ -121,6 +121,32 @@ impl Engine {
         self.publish(peers, vec![event], send).await;
     }
 
+    /// Stores one run of many new blocks, and loses the message.
+    pub(crate) async fn store_long_run(&mut self, peers: &mut Peers, blocks: u64) {
+        let hashes = Vec::from_iter(self.next_hash..self.next_hash + blocks);
+        self.next_hash += blocks;
+        let tokens = Vec::from_iter(hashes.iter().flat_map(|hash| [*hash as u32; 4]));
+
+        let mut chain = ContentChainHasher::root();
+        for (hash, block) in hashes.iter().zip(tokens.chunks(4)) {
+            self.held
+                .insert(*hash, chain.push(LocalHash::of(block, &[])));
+        }
+        let extra_keys = vec![Value::Null; hashes.len()];
+        let event = json!([
+            "BlockStored",
+            hashes,
+            null,
+            tokens,
+            4,
+            null,
+            "GPU",
+            null,
+            extra_keys
+        ]);
+        self.publish(peers, vec![event], false).await;
+    }
+
     /// Evicts the second block of the oldest run, or the first if only it is left.
     pub(crate) async fn evict(&mut self, peers: &mut Peers, send: bool) {
         let Some(oldest) = self.held.keys().next().copied() else {

@@ -10,4 +10,5 @@ mod order;
 mod pool;
 mod recordings;
 mod restarts;
+mod snapshots;
 mod support;

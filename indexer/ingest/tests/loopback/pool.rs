@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common_server::finding::FindingKind;
 use indexer_ingest::{EngineCondition, IngestSettings, ListedPool, PoolEngine, RankSockets};
-use proto_model::Trust;
+use proto_model::{Publisher, Rank, Trust};
 use serde_json::{Value, json};
 use simulator::process::free_port;
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::engine::{Engine, Peers};
 use crate::support::{Rig, bound, connected, eventually, free_address, publisher, tcp};
 
-fn alone() -> IngestSettings {
+pub(crate) fn alone() -> IngestSettings {
     IngestSettings {
         is_alone: true,
         ..bound()
@@ -24,7 +24,7 @@ fn port(address: &Value) -> Option<u16> {
     address.as_str().map(|address| tcp(address).port())
 }
 
-fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
+pub(crate) fn described(engine: &Engine, sockets: Vec<RankSockets>) -> PoolEngine {
     PoolEngine {
         nodes: Vec::new(),
         address: engine.name.parse().expect("an address"),
@@ -49,12 +49,13 @@ async fn listen(peers: &mut Peers, engine: &Engine) -> PoolEngine {
         rank: 0,
         port: port(&opened["address"]).expect("bound"),
         replay_port: port(&opened["replay"]),
+        snapshot_port: None,
         topic: String::new(),
     };
     described(engine, vec![sockets])
 }
 
-async fn subscribed(peers: &mut Peers, engine: &Engine) {
+pub(crate) async fn subscribed(peers: &mut Peers, engine: &Engine) {
     peers
         .call(&json!({"op": "await_subscriber", "name": engine.name}))
         .await;
@@ -66,7 +67,7 @@ async fn connect(peers: &mut Peers, engine: &Engine, rig: &Rig) {
     subscribed(peers, engine).await;
 }
 
-fn follow(rig: &Rig, engines: &[&PoolEngine]) {
+pub(crate) fn follow(rig: &Rig, engines: &[&PoolEngine]) {
     let engines = engines.iter().copied().cloned();
     rig.ingestor.monitor().follow(ListedPool {
         engines: engines.collect(),
@@ -74,7 +75,7 @@ fn follow(rig: &Rig, engines: &[&PoolEngine]) {
     });
 }
 
-async fn expect_finding(rig: &Rig, kind: FindingKind) {
+pub(crate) async fn expect_finding(rig: &Rig, kind: FindingKind) {
     let findings = || rig.ingestor.findings().list();
     let is_found = || async { findings().iter().any(|finding| finding.kind == kind) };
     eventually(is_found, || format!("{kind:?} in {:?}", findings())).await;
@@ -93,6 +94,7 @@ async fn listen_on(
         rank: 0,
         port: port(&peers.call(&open).await["address"]).expect("bound"),
         replay_port: None,
+        snapshot_port: None,
         topic: String::new(),
     }
 }
@@ -125,6 +127,38 @@ async fn a_rank_is_found_on_the_engines_other_nodes_also_after_it_has_moved() {
     subscribed(&mut peers, &engine).await;
     engine.store(&mut peers, true).await;
     rig.expect(&engine, Trust::Exact).await;
+}
+
+#[tokio::test]
+async fn rank_with_the_first_ports_topic_leaves_that_port_when_the_pool_lists_its_own() {
+    let (rig, mut peers) = (Rig::start(alone()).await, Peers::start().await);
+    let [first, second] = ["127.0.0.1:8000", "127.0.0.1:8001"].map(|name| Engine::new(name, 100));
+    let next_of_rank_1 = |engine: &Engine| {
+        let publisher = Publisher {
+            rank: Rank(1),
+            ..publisher(engine)
+        };
+        rig.store.cursor(&publisher).map(|cursor| cursor.next)
+    };
+    let publish = json!({"op": "publish", "name": first.name, "rank": 1, "events": []});
+    connect(&mut peers, &first, &rig).await;
+    peers.call(&publish).await;
+    let is_misnamed = || async { next_of_rank_1(&first) == Some(1) };
+    eventually(is_misnamed, || "the topic decides".to_owned()).await;
+
+    let own_port = PoolEngine {
+        ranks: vec![1],
+        ..described(&second, Vec::new())
+    };
+    follow(&rig, &[&described(&first, Vec::new()), &own_port]);
+
+    let is_emptied = || async { next_of_rank_1(&first) == Some(0) };
+    eventually(is_emptied, || "the first port is emptied".to_owned()).await;
+    while next_of_rank_1(&second).is_none() {
+        peers.call(&publish).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(next_of_rank_1(&first), Some(0));
 }
 
 #[tokio::test]
@@ -332,6 +366,7 @@ async fn pool_does_not_dial_configured_or_own_bound_sockets() {
             rank: 0,
             port,
             replay_port: Some(port - 1),
+            snapshot_port: None,
             topic: String::new(),
         };
         described(&Engine::new(name, 0), vec![sockets])

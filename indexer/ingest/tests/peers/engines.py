@@ -4,11 +4,13 @@ Reads one JSON command per line from stdin, answers one JSON line per command on
 stdout. Every engine has a PUB side (an XPUB, so that a test can wait for the
 subscription), a sequence, and optionally a replay ROUTER that behaves like
 vLLM's: it needs the empty frame, starts silently at its oldest message, and
-answers in the old or the new form.
+answers in the old or the new form. With a snapshot ROUTER it behaves like SGLang
+1.0.2, whose batches then end with a publisher id.
 """
 
 import base64
 import json
+import os
 import sys
 import threading
 import time
@@ -17,6 +19,7 @@ import msgpack
 import zmq
 
 END = b"\xff" * 8
+EVENTS_PER_CHUNK = 64
 
 
 class Engine:
@@ -29,8 +32,58 @@ class Engine:
         self.sequence = 0
         self.buffer = []
         self.steps = steps
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
         self.router = None
+        self.publisher_id = None
+        # The store event of each cached block, parents first.
+        self.stores = {}
+        self.snapshot_fault = None
+
+    def publish_events(self, events, timestamp, rank, send):
+        if not self.publisher_id:
+            self.publish(batch(events, timestamp, rank), send)
+            return
+
+        with self.lock:
+            for tag, hashes, *rest in events:
+                for index, hash in enumerate(hashes):
+                    if tag == "BlockRemoved":
+                        del self.stores[hash]
+                        continue
+                    parent, tokens, size = rest[:3]
+                    own_tokens = tokens[index * size : (index + 1) * size]
+                    own_parent = hashes[index - 1] if index else parent
+                    self.stores[hash] = [tag, [hash], own_parent, own_tokens, size, None, "GPU", None, [None]]
+            self.publish(msgpack.packb([timestamp, events, rank, self.publisher_id]), send)
+
+    def serve_snapshots(self, address):
+        self.publisher_id = os.urandom(16)
+        router = self.context.socket(zmq.ROUTER)
+        router.linger = 0
+        router.sndhwm = 0
+        router.bind(address)
+        threading.Thread(target=self.answer_snapshots, args=(router,), daemon=True).start()
+
+    def answer_snapshots(self, router):
+        while True:
+            peer, *request = router.recv_multipart()
+            if request != [b"", b"snapshot"]:
+                continue
+            with self.lock:
+                stores, cursor, fault = list(self.stores.values()), self.sequence - 1, self.snapshot_fault
+
+            status = 1 if fault == "given_up" else 0
+            publisher_id = os.urandom(16) if fault == "other_run" else self.publisher_id
+            chunks = [stores[at : at + EVENTS_PER_CHUNK] for at in range(0, len(stores) or 1, EVENTS_PER_CHUNK)]
+            now = time.time()
+            for index, chunk in enumerate(chunks):
+                header = msgpack.packb([1, status, cursor, index, len(chunks), publisher_id, self.topic.decode()])
+                payload = batch(chunk, now, 0)
+                if index == 1 and fault == "hole":
+                    continue
+                if index == 1 and fault == "cut_off":
+                    payload = payload[:-9]
+                router.send_multipart([peer, b"", header, payload])
 
     def publish(self, payload, send):
         sequence = self.sequence
@@ -88,6 +141,8 @@ def run():
                     answer["address"] = engine.pub.getsockopt_string(zmq.LAST_ENDPOINT)
                 if "replay" in command:
                     answer["replay"] = engine.serve_replay(command["replay"], command.get("form", "old"))
+                if "snapshot" in command:
+                    engine.serve_snapshots(command["snapshot"])
                 if "connect" in command:
                     engine.pub.connect(command["connect"])
             case "connect":
@@ -101,8 +156,9 @@ def run():
                     answer["error"] = "nobody subscribed within 20 s"
             case "publish":
                 timestamp = command.get("timestamp") or time.time()
-                payload = batch(command["events"], timestamp, command.get("rank"))
-                engine.publish(payload, command.get("send", True))
+                engine.publish_events(command["events"], timestamp, command.get("rank"), command.get("send", True))
+            case "snapshot_fault":
+                engine.snapshot_fault = command["fault"]
             case "burst":
                 now = time.time()
                 for number in range(command["count"]):

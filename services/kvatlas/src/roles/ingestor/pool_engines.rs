@@ -204,6 +204,7 @@ fn pool_engine(engine: &EngineDescription) -> PoolEngine {
                 host: source.host,
                 port: source.port,
                 replay_port: source.replay_port,
+                snapshot_port: source.snapshot_port,
                 topic: source.topic.clone(),
             });
         }

@@ -15,6 +15,7 @@ fn engine(told_ranks: &[u32]) -> PoolEngine {
         host: None,
         port: 1,
         replay_port: None,
+        snapshot_port: None,
         topic: String::new(),
     };
     PoolEngine {
