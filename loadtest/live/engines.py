@@ -26,6 +26,7 @@ SEQUENCES = 8
 # SGLang pauses only for a caller with this key.
 ADMIN_KEY = "live-suite"
 FREE_PORTS = {"endpoint": "tcp://*:0", "replay_endpoint": "tcp://*:0"}
+DOCUMENTED_PORTS = {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700", "snapshot_endpoint": "tcp://*:5800"}
 NIXL = {"kv_connector": "NixlConnector"}
 # NIXL's handshake fails between engines with and without this flag, as it does between two versions of vLLM.
 UPDATE_FLAG = "--disable-hybrid-kv-cache-manager"
@@ -43,6 +44,8 @@ SGL_ROUTER_ENGINES = ("sglang-paged-a", "sglang-paged-b")
 SGL_ROUTER_ENGINES_WITH_RANKS = ("sglang-ranks-a", "sglang-ranks-b")
 # These have no replay. The keys are the tokens of a page.
 SGL_ROUTER_WARM_ENGINES = {16: ("sglang-warm-a", "sglang-warm-b"), 1: ("sglang-unpaged-a", "sglang-unpaged-b")}
+# The keys are the numbers of ranks.
+SNAPSHOT_ENGINES = {1: "sglang-snapshots", 2: "sglang-snapshots-ranks"}
 TENANT_ENGINES = ("vllm-tenants", "sglang-tenants")
 PAGE_TOKENS = 16
 RANKS = 2
@@ -64,13 +67,14 @@ def all_engines(installation: Installation) -> dict[str, Server]:
         sglang(installation, "sglang-a", 8003, fixed_ports(5577)),
         sglang(installation, "sglang-b", 8004, fixed_ports(5587)),
         vllm(installation, "readme-vllm", 8000, FREE_PORTS, ""),
-        sglang(installation, "readme-sglang", 8001, {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700"}),
+        sglang(installation, "readme-sglang", 8001, DOCUMENTED_PORTS),
         *from_quickstart(installation),
         with_published_tokenizer(installation),
         *with_vision(installation),
         *for_sgl_router(installation),
         *for_tenants(installation),
         *warm(installation),
+        *with_snapshots(installation),
         *apart(installation),
         *for_recipes(installation),
         *with_tiers(installation, "p2p", 8010, [{"type": "p2p"}]),
@@ -123,8 +127,6 @@ def with_vision(installation: Installation) -> list[Server]:
 def for_sgl_router(installation: Installation) -> list[Server]:
     """The model is narrow, because only the engines' caches matter."""
     home = hub_home(installation, "narrow", template_with_tools(), is_narrow=True)
-    # Without a list of cores for each rank, SGLang wants a NUMA node for each.
-    bound_threads = {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(["0"] * RANKS)}
 
     def pair(names: tuple[str, str], page_tokens: int, ranks: int = 1, has_replay: bool = True) -> list[Server]:
         engines = []
@@ -133,7 +135,7 @@ def for_sgl_router(installation: Installation) -> list[Server]:
             replay = {"replay_endpoint": f"tcp://*:{port + ranks}"} if has_replay else {}
             server = sglang(installation, name, 8003 + number, {"endpoint": f"tcp://*:{port}", **replay})
             server.command += f"--page-size {page_tokens} --dp-size {ranks} --load-format dummy".split()
-            server.environment = {**server.environment, "HF_HOME": str(home), **(bound_threads if ranks > 1 else {})}
+            server.environment = {**server.environment, "HF_HOME": str(home), **bound_threads(ranks)}
             engines.append(server)
         return engines
 
@@ -170,6 +172,25 @@ def warm(installation: Installation) -> list[Server]:
     for server in engines:
         server.command += ["--served-model-name", server.name]
     return engines
+
+
+def with_snapshots(installation: Installation) -> list[Server]:
+    """The model is narrow, and the caches hold all prompts of a scenario."""
+    home = hub_home(installation, "narrow", template_with_tools(), is_narrow=True)
+
+    engines = []
+    for ranks, name in SNAPSHOT_ENGINES.items():
+        server = sglang(installation, name, 8003, {**DOCUMENTED_PORTS, "buffer_steps": WRAPPED_STEPS})
+        server.command += f"--page-size {PAGE_TOKENS} --dp-size {ranks} --load-format dummy".split()
+        server.command += ["--max-total-tokens", str(48 * CACHE_TOKENS)]
+        server.environment = {**server.environment, "HF_HOME": str(home), **bound_threads(ranks)}
+        engines.append(server)
+    return engines
+
+
+def bound_threads(ranks: int) -> dict[str, str]:
+    """Without a list of cores for each rank, SGLang wants a NUMA node for each."""
+    return {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(["0"] * ranks)} if ranks > 1 else {}
 
 
 def apart(installation: Installation) -> list[Server]:

@@ -81,6 +81,15 @@ class FrontEnd:
         start_all(self._servers)
         return servers
 
+    def start_without_ingestors(self) -> list[Server]:
+        """Starts the store and the scorers of the replicated index, and returns its ingestors."""
+        deployment = self._deployment([{"name": MODEL, "source": MODEL}])
+        self._servers = [server for server in deployment.replicated() if "gateway" not in server.name]
+        ingestors = [server for server in self._servers if "ingestor" in server.name]
+
+        start_all([server for server in self._servers if server not in ingestors])
+        return ingestors
+
     def _deployment(self, models: list[dict[str, str]]) -> Deployment:
         home = hub_home(self._installation, "kvatlas", template_with_tools())
         settings = {

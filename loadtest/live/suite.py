@@ -20,6 +20,7 @@ import scenarios
 import sgl_router
 import sgl_router_chats
 import sglang_apart
+import snapshots
 import streams
 import tenants
 import transfers
@@ -50,6 +51,7 @@ SCENARIOS = {
     **sgl_router.SCENARIOS,
     **sgl_router_chats.SCENARIOS,
     **warm.SCENARIOS,
+    **snapshots.SCENARIOS,
     **apart.SCENARIOS,
     **rolling_update.SCENARIOS,
     **sglang_apart.SCENARIOS,

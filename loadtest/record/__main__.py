@@ -13,7 +13,7 @@ from install import REPOSITORY, Installation
 from processes import Failure
 from release import Release
 
-PAIRED_RELEASES = [("vllm", "0.36.0"), ("sglang", "1.0.1")]
+PAIRED_RELEASES = [("vllm", "0.36.0"), ("sglang", "1.0.2")]
 
 
 def arguments() -> argparse.Namespace:

@@ -42,7 +42,8 @@ DEFAULTS = {
         "srt/arg_groups/fields/*.py": """disable_radix_cache radix_eviction_policy schedule_policy enable_metrics
             enable_cache_report kv_events_config hicache_write_policy disaggregation_bootstrap_port stream_interval
             tokenizer_worker_num page_size""",
-        "srt/disaggregation/kv_events.py": "publisher replay_endpoint buffer_steps hwm topic",
+        "srt/disaggregation/kv_events.py": """publisher replay_endpoint buffer_steps hwm topic SNAPSHOT_REQUEST
+            SNAPSHOT_FORMAT DEFAULT_SNAPSHOT_MAX_BLOCKS DEFAULT_SNAPSHOT_MIN_INTERVAL""",
         "srt/environ.py": "SGLANG_RUST_SERVER SGLANG_TIMEOUT_KEEP_ALIVE SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES",
     },
 }
@@ -82,13 +83,34 @@ def metric_definitions(source: Path, engine: str) -> Iterator[str]:
         return any(value.removeprefix(prefix) + suffix in read for suffix in METRIC_SUFFIXES)
 
     texts = (file.read_text() for file in source.rglob("*.py"))
-    for node in (node for text in texts if f'"{prefix}' in text for node in ast.walk(ast.parse(text))):
+    for node in (node for text in texts if f'"{prefix}' in text for node in without_helpers(ast.parse(text))):
         match node:
             case ast.Call(keywords=[ast.keyword("name", ast.Constant(name)), *others]) if is_read(name):
                 details = ", ".join(ast.unparse(other) for other in others if other.arg != "buckets")
                 yield f"{name!s} = {ast.unparse(node.func)}({details})"
+            case ast.Call(args=[ast.Constant(name), *_]) if is_read(name):
+                yield ast.unparse(node)
             case ast.Assign(value=ast.Constant(name)) if is_read(name):
                 yield str(name)
+
+
+def without_helpers(module: ast.Module) -> Iterator[ast.AST]:
+    """All nodes. A call of a function that only returns another call, such as `recent_gauge`, becomes that call."""
+    helpers: dict[str, tuple[list[str], ast.Call]] = {}
+    for node in ast.walk(module):
+        match node:
+            case ast.FunctionDef(name, parameters, [ast.Return(ast.Call() as inner)]):
+                helpers[name] = [parameter.arg for parameter in parameters.args], inner
+
+    for node in ast.walk(module):
+        match node:
+            case ast.Call(ast.Name(name), arguments, keywords) if name in helpers:
+                names, inner = helpers[name]
+                values = dict(zip(names, arguments, strict=False)) | {str(one.arg): one.value for one in keywords}
+                filled = [ast.keyword(one.arg, values.get(ast.unparse(one.value), one.value)) for one in inner.keywords]
+                yield ast.Call(inner.func, [values.get(ast.unparse(one), one) for one in inner.args], filled)
+            case _:
+                yield node
 
 
 def names_in_readers(prefix: str) -> set[str]:

@@ -5,9 +5,9 @@ from os.path import commonprefix
 from pathlib import Path
 
 from processes import call
-from recordings import Json, Outcome, read_lines
+from recordings import TESTDATA, Json, Outcome, read_lines
 from standalone import standalone
-from templates import Vocabulary, model_folder
+from templates import Vocabulary, model_folder, requests_for
 
 SCORE_FIELDS = {"/v1/chat/completions": "chat", "/v1/responses": "responses", "/v1/messages": "messages"}
 # In the error for a request that KVAtlas would send to an engine on purpose.
@@ -38,7 +38,25 @@ def play_prompts(kvatlas: Path, recording: Path, server: str) -> Outcome:
     summary = f"{compared - len(differences)} of {compared} equal"
     if left_to_engine:
         summary += f", {left_to_engine} left to the engine"
-    return Outcome(summary, differences if compared else ["no request could be compared"])
+    if not compared:
+        differences = ["no request could be compared"]
+    return Outcome(summary, newly_refused(recording, server.split()[0]) + differences)
+
+
+def newly_refused(recording: Path, engine: str) -> list[str]:
+    """A recording has only the requests that the engine has served. The others are compared with a reviewed list."""
+    model = model_folder(recording).name
+    served = {(request["case"], json.dumps(request["body"])) for request in read_lines(recording)}
+    requests = requests_for(model)
+    refused = sorted({one["case"] for one in requests if (one["case"], json.dumps(one["body"])) not in served})
+
+    golden = TESTDATA / engine / "interface/refused.json"
+    reviewed = json.loads(golden.read_text()).get(model, [])
+    return [
+        f"{case}: newly refused. The reason is in the recorder's log. Adapt the manual, then add it to {golden}"
+        for case in refused
+        if case not in reviewed
+    ]
 
 
 def compare(ours: Json, engines: Json) -> str | None:

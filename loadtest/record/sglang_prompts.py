@@ -9,12 +9,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
-import meteorjson
 from fastapi import Request
 from pydantic import ValidationError
 from sglang.srt import runtime_context
 from sglang.srt.entrypoints.anthropic.protocol import AnthropicMessagesRequest
 from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
+from sglang.srt.entrypoints.http_server import ORJSONRequest
 from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest, ResponsesRequest
 from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 from sglang.srt.entrypoints.openai.serving_responses import OpenAIServingResponses
@@ -108,8 +108,7 @@ async def render(model: Path) -> list[Json]:
         is_harmony = responses.use_harmony and parse is ResponsesRequest
         body = {key: value for key, value in request["body"].items() if not key.startswith("stream")}
         try:
-            # SGLang's parser rounds integers beyond 64 bits, and refuses NaN.
-            body = meteorjson.loads(json.dumps(body))
+            body = await parsed_by_server(body)
             refusal = await handle(parse(**body), Request({"type": "http", "headers": [], "path": request["path"]}))
             print(f"{model.name} refuses {request['case']}: {refusal.body[:300]}", file=sys.stderr)
         except json.JSONDecodeError as error:
@@ -119,6 +118,15 @@ async def render(model: Path) -> list[Json]:
         except Rendered as prompt:
             lines.append(request | (describe_harmony if is_harmony else describe)(prompt.token_ids))
     return lines
+
+
+async def parsed_by_server(body: Json) -> Any:
+    """Releases differ in what they make of NaN, and of integers beyond 64 bits."""
+
+    async def receive() -> Json:
+        return {"type": "http.request", "body": json.dumps(body).encode()}
+
+    return await ORJSONRequest({"type": "http"}, receive).json()
 
 
 if __name__ == "__main__":
