@@ -26,7 +26,7 @@ SEQUENCES = 8
 # SGLang pauses only for a caller with this key.
 ADMIN_KEY = "live-suite"
 FREE_PORTS = {"endpoint": "tcp://*:0", "replay_endpoint": "tcp://*:0"}
-DOCUMENTED_PORTS = {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700", "snapshot_endpoint": "tcp://*:5800"}
+DOCUMENTED_PORTS = {"endpoint": "tcp://*:5600", "replay_endpoint": "tcp://*:5700", "snapshot_endpoint": "tcp://*:5900"}
 NIXL = {"kv_connector": "NixlConnector"}
 # NIXL's handshake fails between engines with and without this flag, as it does between two versions of vLLM.
 UPDATE_FLAG = "--disable-hybrid-kv-cache-manager"

@@ -26,7 +26,7 @@ spec:
         - --enable-cache-report
         - --disaggregation-mode=prefill
         - --disaggregation-transfer-backend=nixl
-        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5800"}'
+        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5900"}'
         env:
         - name: SGLANG_HOST_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -68,7 +68,7 @@ spec:
         - --enable-cache-report
         - --disaggregation-mode=decode
         - --disaggregation-transfer-backend=nixl
-        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5800"}'
+        - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5900"}'
         env:
         - name: SGLANG_HOST_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
