@@ -28,7 +28,7 @@ type index struct {
 	breaker *breaker
 	metrics *metrics
 	// These limit the log to one line of each kind in logInterval.
-	failures, unknownEndpoints rate.Sometimes
+	failures, staleAnswers, unknownEndpoints rate.Sometimes
 	// llm-d's metrics need a token by default, so the guide's check reads the log.
 	firstMatch sync.Once
 }
@@ -57,6 +57,7 @@ func connect(ctx context.Context, settings settings, metrics *metrics) (*index, 
 		breaker:          &breaker{scorer: scorer, probeTimeout: settings.timeout},
 		metrics:          metrics,
 		failures:         rate.Sometimes{Interval: logInterval},
+		staleAnswers:     rate.Sometimes{Interval: logInterval},
 		unknownEndpoints: rate.Sometimes{Interval: logInterval},
 	}, nil
 }
@@ -93,16 +94,20 @@ func checkAccess(ctx context.Context, scorer kvatlas.ScorerClient) error {
 		}
 	}
 
-	log.FromContext(ctx).Error(err, "KVAtlas does not answer, so requests are routed without matches until it does. "+
+	log.FromContext(ctx).Error(err, "KVAtlas does not answer, so requests are routed by estimates until it does. "+
 		"If its scorers are ready, check that scorers names their gRPC port, and that insecure fits their TLS")
 	return nil
 }
 
 // score returns nil if the call fails or is skipped.
 func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas.ScoreResponse {
+	ctx, span := startSpan(ctx)
+	defer span.End()
+
 	if i.breaker.isOpen.Load() {
+		describeCall(span, skippedCode, nil)
 		i.metrics.recordSkippedCall()
-		i.failures.Do(func() { log.FromContext(ctx).Info("KVAtlas does not answer, so the request is routed without matches") })
+		i.failures.Do(func() { log.FromContext(ctx).Info("KVAtlas does not answer, so the request is routed by estimates") })
 		return nil
 	}
 
@@ -112,12 +117,18 @@ func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas
 	began := time.Now()
 	response, err := i.scorer.Score(ctx, query)
 	i.breaker.record(status.Code(err))
+	describeCall(span, status.Code(err).String(), response)
 	i.metrics.recordCall(status.Code(err), time.Since(began), len(response.GetUnknownCandidates()))
 
 	// A call is canceled when its client has left.
 	if err != nil && status.Code(err) != codes.Canceled {
 		i.failures.Do(func() {
-			log.FromContext(ctx).Info("A call of KVAtlas failed, so the request is routed without matches", "error", err.Error())
+			log.FromContext(ctx).Info("A call of KVAtlas failed, so the request is routed by estimates", "error", err.Error())
+		})
+	}
+	if response.GetState() == kvatlas.ReplicaState_REPLICA_STATE_STALE {
+		i.staleAnswers.Do(func() {
+			log.FromContext(ctx).Info("KVAtlas's scorer is behind its store, so estimates fill in. If that lasts, run `kvatlas doctor`")
 		})
 	}
 	if unknown := response.GetUnknownCandidates(); len(unknown) > 0 {

@@ -12,6 +12,9 @@ import (
 // rounding a scaled match to that would mislead the prefill decider.
 const unitTokens = 16
 
+// A scorer hears from its store every second, but calls itself stale only after 5 s. New chats would scatter until then.
+const ageMaxMs = 1500
+
 // lookup is what the index has said about one request.
 type lookup struct {
 	// By candidate. An endpoint without KV events has none.
@@ -26,13 +29,13 @@ type lookup struct {
 	scale float64
 	// The tokens that an engine can cache of this prompt.
 	cacheableTokens uint32
-	// These remove the request from the open prompts.
-	removals []func()
+	// What the response leaves open at every endpoint.
+	gap gap
 }
 
 // The response is nil if there was no call, or if it failed. countedTokens is llm-d's length of the prompt.
 func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
-	found := &lookup{results: map[string]*kvatlas.EndpointScore{}, scale: 1}
+	found := &lookup{results: map[string]*kvatlas.EndpointScore{}, scale: 1, gap: gapOf(response)}
 
 	// llm-d cannot choose among the data-parallel ranks behind one port, so the best stands for all.
 	for _, result := range response.GetEndpoints() {
@@ -48,7 +51,7 @@ func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
 	}
 
 	scored := response.GetPromptTokens()
-	if scored == 0 || response.PromptExtent > kvatlas.PromptExtent_PROMPT_EXTENT_WHOLE {
+	if scored == 0 || found.gap == gapPartialPrompt {
 		found.promptTokens = max(int(scored), countedTokens)
 		found.cacheableTokens = uint32(found.promptTokens)
 		return found
@@ -56,12 +59,23 @@ func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
 
 	found.promptTokens = int(scored)
 	found.cacheableTokens = scored - scored%max(1, found.keys.GetBlockSize())
-	// llm-d subtracts cached tokens from its own count, which by default is a quarter of the bytes.
-	// Unscaled, an error of 10% in a cached prompt of 50,000 tokens would pass for 5,000 new ones.
+	// llm-d adds matches to its own count of the load, which by default is a quarter of the bytes.
 	if countedTokens > 0 {
 		found.scale = float64(countedTokens) / float64(scored)
 	}
 	return found
+}
+
+func gapOf(response *kvatlas.ScoreResponse) gap {
+	switch {
+	case response == nil:
+		return gapNoAnswer
+	case response.PromptExtent > kvatlas.PromptExtent_PROMPT_EXTENT_WHOLE:
+		return gapPartialPrompt
+	case response.State == kvatlas.ReplicaState_REPLICA_STATE_STALE || response.AgeMs > ageMaxMs:
+		return gapStale
+	}
+	return noGap
 }
 
 // match describes one endpoint to llm-d. The result may be nil.
@@ -80,7 +94,7 @@ func (l *lookup) match(result *kvatlas.EndpointScore, openTokens uint32) *prefix
 
 	total := max(1, l.units(l.cacheableTokens))
 	return prefix.NewPrefixCacheMatchInfo(min(total, l.units(l.weightedTokens(result)+openTokens)), total, unitTokens).
-		WithCachedBlockCount(l.units(reusable)).
+		WithCachedBlockCount(l.cachedUnits(reusable)).
 		WithConfirmedCachedBlockCount(l.units(reusable - min(reusable, result.GetSpeculativeTokens()))).
 		WithCachedBlocksByTier(tiers)
 }
@@ -95,10 +109,16 @@ func (l *lookup) weightedTokens(result *kvatlas.EndpointScore) uint32 {
 	return tokens
 }
 
-func (l *lookup) units(tokens uint32) int {
-	return int(math.Round(float64(tokens) * l.scale / unitTokens))
+// cachedUnits is llm-d's count of the prompt less the engine's new tokens, which the prefill decider
+// gets back by its subtraction. Scaling would hide them, because llm-d does not count earlier reasoning.
+func (l *lookup) cachedUnits(reusable uint32) int {
+	if reusable == 0 {
+		return 0
+	}
+	countedTokens, newTokens := float64(l.promptTokens)*l.scale, float64(l.promptTokens-int(reusable))
+	return int(math.Round(max(0, countedTokens-newTokens) / unitTokens))
 }
 
-func (l *lookup) reusableTokens(candidate string) int {
-	return int(l.results[candidate].GetReusableTokens())
+func (l *lookup) units(tokens uint32) int {
+	return int(math.Round(float64(tokens) * l.scale / unitTokens))
 }

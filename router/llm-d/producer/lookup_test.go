@@ -45,8 +45,22 @@ func TestMatchOfAllLargeBlocksIsWholeAndLeavesOnlyTheTailUncached(t *testing.T) 
 	match := newLookup(responseWith(2400, 1056, result), countedTokens).match(result, 0)
 
 	uncached := countedTokens - match.CachedBlockCount()*match.BlockSizeTokens()
-	if match.MatchBlocks() != match.TotalBlocks() || uncached != 360 {
-		t.Errorf("got %+v and %d uncached tokens, want a whole match and 360", match, uncached)
+	if match.MatchBlocks() != match.TotalBlocks() || uncached != 280 {
+		t.Errorf("got %+v and %d uncached tokens, want a whole match, and the 288 new tokens to within half a block", match, uncached)
+	}
+}
+
+func TestNewTokensReachThePrefillDeciderWhateverLlmdCounts(t *testing.T) {
+	const cachedTokens, newTokens = 35_200, 1600
+	result := &kvatlas.EndpointScore{WeightedTokens: new(uint32(cachedTokens)), ReusableTokens: cachedTokens}
+
+	// The first count lacks earlier reasoning.
+	for _, countedTokens := range []int{2400, 36_800, 80_000} {
+		match := newLookup(responseWith(cachedTokens+newTokens, 16, result), countedTokens).match(result, 0)
+
+		if got := countedTokens - match.CachedBlockCount()*match.BlockSizeTokens(); got != newTokens {
+			t.Errorf("of %d counted tokens, got %d uncached ones, want %d", countedTokens, got, newTokens)
+		}
 	}
 }
 

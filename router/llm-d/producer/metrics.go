@@ -17,11 +17,16 @@ import (
 // The name that llm-d's own prefix producers assume too.
 const prefillProfile = "prefill"
 
+// In place of a gRPC status.
+const skippedCode = "Skipped"
+
 type metrics struct {
 	plugin           plugin.TypedName
 	calls            *prometheus.CounterVec
 	callSeconds      prometheus.Histogram
 	unknownEndpoints prometheus.Counter
+	requests         *prometheus.CounterVec
+	trialTokens      *prometheus.CounterVec
 }
 
 func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kvatlas.OpenPrompts) (*metrics, error) {
@@ -29,7 +34,7 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 		plugin: name,
 		calls: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "llm_d_epp_kvatlas_calls_total",
-			Help: "Calls of Score, by their gRPC status, or Skipped while no scorer answers. After any other than OK, the request is routed without matches.",
+			Help: "Calls of Score, by their gRPC status, or Skipped while no scorer answers. After any other than OK, the request is routed by estimates.",
 		}, []string{"code"}),
 		callSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "llm_d_epp_kvatlas_call_duration_seconds",
@@ -40,6 +45,14 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 			Name: "llm_d_epp_kvatlas_unknown_endpoints_total",
 			Help: "Endpoints of which the index had no KV events for the request's model, summed over all calls.",
 		}),
+		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "llm_d_epp_kvatlas_requests_total",
+			Help: "Routed requests, by the source of the chosen endpoint's match, and by the gap that KV events had there.",
+		}, []string{"source", "gap"}),
+		trialTokens: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "llm_d_epp_kvatlas_trial_tokens_total",
+			Help: "Prompt tokens in a trial: cached at the chosen endpoint, missed by the estimates but cached at another, and all other.",
+		}, []string{"kind"}),
 	}
 	openBlocks := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "llm_d_epp_kvatlas_open_blocks",
@@ -55,6 +68,8 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 		registry.Register(m.calls),
 		registry.Register(m.callSeconds),
 		registry.Register(m.unknownEndpoints),
+		registry.Register(m.requests),
+		registry.Register(m.trialTokens),
 		registry.Register(openBlocks),
 	)
 }
@@ -66,24 +81,28 @@ func (m *metrics) recordCall(code codes.Code, took time.Duration, unknownEndpoin
 }
 
 func (m *metrics) recordSkippedCall() {
-	m.calls.WithLabelValues("Skipped").Inc()
+	m.calls.WithLabelValues(skippedCode).Inc()
 }
 
-// recordPrediction fills the histograms of llm-d's own prefix producers, so that its dashboards keep
-// working. They count the engines' tokens, unscaled.
-func (m *metrics) recordPrediction(request *scheduling.InferenceRequest, result *scheduling.SchedulingResult, found *lookup) {
-	profile, role := prefixmetrics.PredictionTarget(result, prefillProfile)
-	if profile == nil {
-		return
-	}
+func (m *metrics) recordTrial(tokens trialTokens) {
+	m.trialTokens.WithLabelValues("cached").Add(float64(tokens.cached))
+	m.trialTokens.WithLabelValues("missed").Add(float64(tokens.missed))
+	m.trialTokens.WithLabelValues("other").Add(float64(tokens.other))
+}
 
-	selected := found.reusableTokens(candidateOf(profile.FirstEndpoint()))
-	prediction := prefixmetrics.Prediction{Selected: selected, BestPredicted: selected, PromptTokens: found.promptTokens}
+// recordRequest also fills the histograms of llm-d's own prefix producers, so that its dashboards keep
+// working. They count the engines' tokens if a scorer has counted the whole prompt, and otherwise llm-d's.
+func (m *metrics) recordRequest(request *scheduling.InferenceRequest, profile *scheduling.ProfileRunResult, role string, state *requestState) {
+	selected := state.choices[urlOf(profile.FirstEndpoint())]
+	m.requests.WithLabelValues(string(selected.source), string(selected.gap)).Inc()
+
+	tokens := selected.cachedTokens
+	prediction := prefixmetrics.Prediction{Selected: tokens, BestPredicted: tokens, PromptTokens: state.found.promptTokens}
 	for _, scored := range profile.ScoredCandidates {
-		prediction.BestPredicted = max(prediction.BestPredicted, found.reusableTokens(candidateOf(scored.Endpoint)))
+		prediction.BestPredicted = max(prediction.BestPredicted, state.choices[urlOf(scored.Endpoint)].cachedTokens)
 	}
-	for candidate := range found.results {
-		prediction.BestAvailable = max(prediction.BestAvailable, found.reusableTokens(candidate))
+	for _, choice := range state.choices {
+		prediction.BestAvailable = max(prediction.BestAvailable, choice.cachedTokens)
 	}
 
 	modality, _ := mmobs.Summary(request)

@@ -1,5 +1,6 @@
 // Package producer is a plugin for llm-d's endpoint picker. It asks KVAtlas how much of a prompt each
-// endpoint has cached, and gives the answer to llm-d's own scorers, filters and deciders.
+// endpoint has cached, and gives the answer to llm-d's own scorers, filters and deciders. Where the index
+// has no answer, they get llm-d's estimates.
 //
 // docs/guides/integrations/llm-d.md describes its use.
 package producer
@@ -15,6 +16,7 @@ import (
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/requestcontrol"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/scheduling"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/datalayer/attribute/prefix"
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/requestcontrol/dataproducer/prefixmetrics"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/requestcontrol/dataproducer/tokenizer"
 
 	"example.com/kvatlas"
@@ -26,21 +28,38 @@ const Type = "kvatlas-prefix-cache-producer"
 // llm-d skips all later producers after one has exceeded its time, so the call must end well before.
 const produceMargin = 5 * time.Second
 
+// An endpoint counts as unscraped if its metrics are this much older than the newest. llm-d scrapes every 50 ms by default.
+const scrapeLagMax = 3 * time.Second
+
 // Register must be called before llm-d's runner starts.
 func Register() {
 	plugin.Register(Type, plugin.StabilityBeta, newProducer)
 }
 
 type producer struct {
-	name    plugin.TypedName
-	handle  plugin.Handle
-	index   *index
-	open    *kvatlas.OpenPrompts
-	metrics *metrics
+	name      plugin.TypedName
+	handle    plugin.Handle
+	index     *index
+	estimator *estimator
+	open      *kvatlas.OpenPrompts
+	metrics   *metrics
+	// Nil if the index takes part in routing.
+	trial *trial
 	// Consumers read the first key by default, and the second if they name this plugin.
 	matchKeys [2]plugin.DataKey
-	// The request's attribute for its *lookup.
-	lookupKey plugin.DataKey
+	// The request's attribute for its *requestState.
+	stateKey plugin.DataKey
+}
+
+// requestState passes from Produce to the later hooks.
+type requestState struct {
+	found *lookup
+	// By the endpoints' URLs.
+	choices map[string]choice
+	// In a trial, this asks the index about the request, once its endpoint is chosen.
+	compare func(ctx context.Context, chosen string)
+	// These remove the request from the open prompts.
+	removals []func()
 }
 
 // llm-d finds these by type assertions, so a changed signature would silently turn a hook off.
@@ -64,6 +83,10 @@ func newProducer(name string, parameters *json.Decoder, handle plugin.Handle) (p
 	if err != nil {
 		return nil, err
 	}
+	estimator, err := newEstimator(name, settings.estimates, handle)
+	if err != nil {
+		return nil, err
+	}
 	index, err := connect(handle.Context(), settings, metrics)
 	if err != nil {
 		return nil, err
@@ -71,15 +94,20 @@ func newProducer(name string, parameters *json.Decoder, handle plugin.Handle) (p
 	keepResponsesBodies(handle)
 
 	defaultKey := prefix.PrefixCacheMatchInfoDataKey
-	return &producer{
+	p := &producer{
 		name:      metrics.plugin,
 		handle:    handle,
 		index:     index,
+		estimator: estimator,
 		open:      open,
 		metrics:   metrics,
 		matchKeys: [2]plugin.DataKey{defaultKey, defaultKey.WithNonEmptyProducerName(name)},
-		lookupKey: plugin.NewDataKey("KVAtlasLookup", name),
-	}, nil
+		stateKey:  plugin.NewDataKey("KVAtlasRequestState", name),
+	}
+	if settings.isTrial {
+		p.trial = newTrial(index, metrics)
+	}
+	return p, nil
 }
 
 func (p *producer) TypedName() plugin.TypedName { return p.name }
@@ -88,7 +116,7 @@ func (p *producer) Produces() map[plugin.DataKey]any {
 	return map[plugin.DataKey]any{
 		p.matchKeys[0]: prefix.PrefixCacheMatchInfo{},
 		p.matchKeys[1]: prefix.PrefixCacheMatchInfo{},
-		p.lookupKey:    lookup{},
+		p.stateKey:     requestState{},
 	}
 }
 
@@ -110,42 +138,79 @@ func (p *producer) ProduceTimeout() time.Duration { return p.index.timeout + pro
 // Produce never fails, because llm-d would then skip the later producers, including that of the load.
 // Every endpoint gets a match, because the prefill decider does not disaggregate without one.
 func (p *producer) Produce(ctx context.Context, request *scheduling.InferenceRequest, endpoints []scheduling.Endpoint) error {
-	candidates := make([]string, len(endpoints))
+	urls := make([]string, len(endpoints))
 	for i, endpoint := range endpoints {
-		candidates[i] = candidateOf(endpoint)
+		urls[i] = urlOf(endpoint)
+	}
+	query, counted := newQuery(request, urls), countedTokens(request)
+	found := p.lookUp(ctx, query, counted)
+	if ctx.Err() != nil {
+		// The client has left and llm-d has gone on, so no PreRequest would free the estimator's state.
+		return nil
 	}
 
-	var response *kvatlas.ScoreResponse
-	if query := newQuery(request, candidates); query != nil {
-		response = p.index.score(ctx, query)
-	}
-	found := newLookup(response, countedTokens(request))
-
-	for i, endpoint := range endpoints {
-		result := found.results[candidates[i]]
-		match := found.match(result, p.open.Tokens(candidates[i], result, found.keys))
-		for _, key := range p.matchKeys {
-			endpoint.Put(key, match)
+	// The estimates come after the call, so that they know the requests that were routed meanwhile.
+	estimates := p.estimator.estimate(ctx, request, endpoints)
+	newestScrape := newestScrapeOf(endpoints)
+	candidates := make([]candidate, len(endpoints))
+	for i, url := range urls {
+		candidates[i] = candidate{
+			url:         url,
+			estimate:    estimates[i],
+			openTokens:  p.open.Tokens(url, found.results[url], found.keys),
+			isUnscraped: newestScrape.Sub(scrapeOf(endpoints[i])) > scrapeLagMax,
 		}
 	}
-	request.PutAttribute(p.lookupKey, found)
+
+	state := &requestState{found: found, choices: found.chooseAll(candidates)}
+	if p.trial != nil && query != nil {
+		state.compare = func(ctx context.Context, chosen string) { p.trial.compare(ctx, query, counted, candidates, chosen) }
+	}
+	for i, endpoint := range endpoints {
+		for _, key := range p.matchKeys {
+			endpoint.Put(key, state.choices[urls[i]].match)
+		}
+	}
+	request.PutAttribute(p.stateKey, state)
 	return nil
 }
 
+// The query may be nil.
+func (p *producer) lookUp(ctx context.Context, query *kvatlas.ScoreRequest, countedTokens int) *lookup {
+	if p.trial == nil && query != nil {
+		return newLookup(p.index.score(ctx, query), countedTokens)
+	}
+
+	found := newLookup(nil, countedTokens)
+	found.gap = gapUnsupported
+	if p.trial != nil {
+		found.gap = gapTrial
+	}
+	return found
+}
+
 // PreRequest counts the prompt as open at the endpoint of each profile, such as prefill and decode.
-func (p *producer) PreRequest(_ context.Context, request *scheduling.InferenceRequest, result *scheduling.SchedulingResult) error {
-	found, ok := scheduling.ReadRequestAttribute[*lookup](request, p.lookupKey)
+// The estimator learns of every request, so that it is ready when the index fails.
+func (p *producer) PreRequest(ctx context.Context, request *scheduling.InferenceRequest, result *scheduling.SchedulingResult) error {
+	state, ok := scheduling.ReadRequestAttribute[*requestState](request, p.stateKey)
 	if !ok {
 		return nil
 	}
 
+	p.estimator.remember(ctx, request, result)
 	for _, profile := range result.ProfileResults {
 		if endpoint := profile.FirstEndpoint(); endpoint != nil {
-			candidate := candidateOf(endpoint)
-			found.removals = append(found.removals, p.open.Add(candidate, found.results[candidate], found.keys))
+			url := urlOf(endpoint)
+			state.removals = append(state.removals, p.open.Add(url, state.found.results[url], state.found.keys))
 		}
 	}
-	p.metrics.recordPrediction(request, result, found)
+
+	if profile, role := prefixmetrics.PredictionTarget(result, prefillProfile); profile != nil {
+		p.metrics.recordRequest(request, profile, role, state)
+		if state.compare != nil {
+			state.compare(ctx, urlOf(profile.FirstEndpoint()))
+		}
+	}
 	return nil
 }
 
@@ -156,17 +221,33 @@ func (p *producer) ResponseBody(
 	if !response.EndOfStream || request == nil {
 		return
 	}
-	if found, ok := scheduling.ReadRequestAttribute[*lookup](request, p.lookupKey); ok {
-		for _, remove := range found.removals {
+	if state, ok := scheduling.ReadRequestAttribute[*requestState](request, p.stateKey); ok {
+		for _, remove := range state.removals {
 			remove()
 		}
 	}
 }
 
 // The URL has no rank, because llm-d counts ranks within a pod, and engines count them across pods.
-func candidateOf(endpoint scheduling.Endpoint) string {
+func urlOf(endpoint scheduling.Endpoint) string {
 	metadata := endpoint.GetMetadata()
 	return "http://" + net.JoinHostPort(metadata.GetIPAddress(), metadata.GetPort())
+}
+
+func newestScrapeOf(endpoints []scheduling.Endpoint) (newest time.Time) {
+	for _, endpoint := range endpoints {
+		if scrape := scrapeOf(endpoint); scrape.After(newest) {
+			newest = scrape
+		}
+	}
+	return newest
+}
+
+func scrapeOf(endpoint scheduling.Endpoint) time.Time {
+	if metrics := endpoint.GetMetrics(); metrics != nil {
+		return metrics.UpdateTime
+	}
+	return time.Time{}
 }
 
 func countedTokens(request *scheduling.InferenceRequest) int {

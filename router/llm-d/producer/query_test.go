@@ -41,7 +41,7 @@ func TestQueryForGenerateHasTokensSaltAndMediaButNoMadeUpTokens(t *testing.T) {
 func TestCandidateHasBracketsForIPv6AndNoRank(t *testing.T) {
 	metadata := &datalayer.EndpointMetadata{Address: "fd00::1", Port: "8001", RankIndex: 1}
 
-	if got := candidateOf(scheduling.NewEndpoint(metadata, nil, nil)); got != "http://[fd00::1]:8001" {
+	if got := urlOf(scheduling.NewEndpoint(metadata, nil, nil)); got != "http://[fd00::1]:8001" {
 		t.Errorf("got %s", got)
 	}
 }

@@ -20,14 +20,20 @@ type parameters struct {
 	TokenFile  string   `json:"tokenFile"`
 	Insecure   bool     `json:"insecure"`
 	Timeout    string   `json:"timeout"`
+	Trial      bool     `json:"trial"`
+	// The parameters of llm-d's approx-prefix-cache-producer.
+	Estimates json.RawMessage `json:"estimates"`
 }
 
-const expectedParameters = "scorers: [HOST:PORT], and optionally caFile, tokenFile, serverName, insecure: true and timeout: 500ms"
+const expectedParameters = "scorers: [HOST:PORT], and optionally caFile, tokenFile, serverName, insecure: true, " +
+	"timeout: 500ms, trial: true and estimates"
 
 type settings struct {
 	target     string
 	timeout    time.Duration
 	connection kvatlas.Config
+	isTrial    bool
+	estimates  json.RawMessage
 }
 
 // The decoder is nil if the entry has no parameters.
@@ -54,7 +60,7 @@ func readSettings(decoder *json.Decoder) (settings, error) {
 		TokenFile:  given.TokenFile,
 		Insecure:   given.Insecure,
 	}
-	return settings{target: target, timeout: timeout, connection: connection}, nil
+	return settings{target: target, timeout: timeout, connection: connection, isTrial: given.Trial, estimates: given.Estimates}, nil
 }
 
 // checkOtherPlugins refuses a configuration in which a plugin would silently work without the index.
@@ -65,7 +71,8 @@ func (p *producer) checkOtherPlugins() error {
 			continue
 		}
 		if rival, ok := other.(plugin.ProducerPlugin); ok && len(p.keysOfMatches(rival.Produces())) > 0 {
-			return fmt.Errorf("the plugin %q produces prefix cache matches, as KVAtlas does; remove it", name)
+			return fmt.Errorf("the plugin %q produces prefix cache matches, as KVAtlas does; remove it. "+
+				"KVAtlas's plugin contains approx-prefix-cache-producer, and takes its parameters as `estimates`", name)
 		}
 
 		consumer, ok := other.(plugin.ConsumerPlugin)

@@ -31,6 +31,7 @@ func TestMeasureLatency(t *testing.T) {
 		{"by load", f.startPicker(t, tokenLoad)},
 		{"llm-d's estimates", f.startPicker(t, affinityFilter)},
 		{"KVAtlas", f.startPicker(t, f.plugin()+affinityFilter)},
+		{"KVAtlas in a trial", f.startPicker(t, f.trialPlugin()+affinityFilter)},
 		{"KVAtlas without a scorer", f.startPicker(t, absent+affinityFilter)},
 	}
 
@@ -63,7 +64,8 @@ func TestMeasureMemoryOver100000RequestsWithAborts(t *testing.T) {
 	const rounds, clients, requestsOfClient = 10, 50, 200
 	// An engine that takes no time would have finished a stream before its client aborts.
 	f := startFleet(t, 1, "--speed", "1")
-	p := f.startPicker(t, f.plugin()+affinityFilter)
+	// The estimator's lists are full after the first round.
+	p := f.startPicker(t, plugin(f.parameters()+", timeout: 1m, estimates: {autoTune: false, lruCapacityPerServer: 1000}")+affinityFilter)
 
 	var heaps []int
 	for round := range rounds {

@@ -14,6 +14,8 @@ const (
 	calls           = "llm_d_epp_kvatlas_calls_total"
 	skippedCalls    = calls + `{code="Skipped"`
 	openBlocks      = "llm_d_epp_kvatlas_open_blocks"
+	requests        = "llm_d_epp_kvatlas_requests_total"
+	trialTokens     = "llm_d_epp_kvatlas_trial_tokens_total"
 	predictedTokens = "llm_d_epp_prefix_predicted_cached_tokens_sum"
 	routedRequests  = "llm_d_epp_prefix_predicted_cached_tokens_count"
 )

@@ -23,6 +23,7 @@ func TestWrongSettingEndsTheStartWithItsCause(t *testing.T) {
 		"MisspelledKey":     {replaced("tokenFile", "token"), `unknown field "token"; expected scorers: [HOST:PORT]`},
 		"URL":               {withScorers(`["http://localhost:50051"]`), `"http://localhost:50051"; expected HOST:PORT`},
 		"TimeoutWithNoUnit": {plugin(good+`, timeout: "500"`) + affinityFilter, `timeout is "500"; expected a duration`},
+		"WrongEstimates":    {plugin(good+", estimates: {blocks: 1}") + affinityFilter, `unknown field "blocks"; expected the parameters of llm-d's`},
 		"MissingFile":       {replaced(f.access.TokenFile, "/missing/token"), "open /missing/token"},
 		"WrongToken":        {replaced(f.access.TokenFile, newFile(t, "token", "wrong")), "a scorer refuses the picker"},
 		"OtherAuthority":    {replaced(f.access.CAFile, otherAuthority), "set caFile to"},
