@@ -270,9 +270,24 @@ async fn replaced_adapter_is_suspect_until_its_old_blocks_are_gone() {
     assert_eq!(trust().await, ["a suspect replaced_adapter"]);
     assert_eq!(trust_of_engine(&world).await, ["exact none"]);
 
-    let medium = Some(Medium::Gpu);
-    let cleared = Change::Cleared { medium };
-    world.publish(&engine, &adapter, vec![cleared]).await;
-    world.publish(&engine, &adapter, vec![computed()]).await;
+    // Only half of the blocks that the engine held are gone, so the others may be old ones.
+    let again = vec![eviction_of(&computed()), computed()];
+    world.publish(&engine, &adapter, again).await;
+    assert_eq!(trust().await, ["a suspect replaced_adapter"]);
+
+    let base = space("m", None, 4);
+    let rest = eviction_of(&part_of_prompt(&base, 0..4, Medium::Gpu));
+    world.publish(&engine, &base, vec![rest]).await;
     assert_eq!(trust().await, ["a exact unknown"]);
+}
+
+fn eviction_of(stored: &Change) -> Change {
+    let Change::Stored { blocks, .. } = stored else {
+        panic!("{stored:?} stores nothing");
+    };
+    Change::Removed {
+        medium: Medium::Gpu,
+        group: 0,
+        hashes: blocks.iter().map(|block| block.hash).collect(),
+    }
 }
