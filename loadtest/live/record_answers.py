@@ -19,7 +19,7 @@ from install import REPOSITORY, Installation
 from model import MODEL
 from processes import Server, ask, call, wait_for
 
-VERSIONS = {"sglang": "v1.0.1", "vllm": "v0.32.0"}
+VERSIONS = {"sglang": "v1.0.2", "vllm": "v0.32.0"}
 PROMPT = "The capital of France is"
 CHAT = {"model": MODEL, "messages": [{"role": "user", "content": PROMPT}], "max_tokens": 3}
 GENERATE = {

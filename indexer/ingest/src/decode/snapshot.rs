@@ -99,7 +99,7 @@ fn read_chunk<'a>(rest: &mut &[u8], payload: &'a [u8]) -> Option<SnapshotChunk<'
 mod tests {
     use super::*;
 
-    /// SGLang 1.0.2 has encoded this header.
+    /// As SGLang 1.0.2 encodes a header.
     const HEADER: &[u8] = b"\x97\x01\x00\xcd\x01\x2c\x02\x03\xc4\x100123456789abcdef\xa2kv";
 
     fn parse(header: &[u8]) -> Result<(SnapshotHeader, u64), SnapshotFrameError> {
