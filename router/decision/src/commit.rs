@@ -16,7 +16,7 @@ mod routes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_cost::Policy;
+use router_cost::{COMPARED_WHOLE_MAX, Policy};
 use router_monitor::{Engine, ExpectedTransfer, TransferKind};
 use router_openai::{RefusedKind, truncated};
 
@@ -47,8 +47,7 @@ pub(crate) struct Committer {
     policy: Policy,
     /// The front end sends the request to the prefill engine itself.
     transfers_kv: bool,
-    /// The engines that Envoy may try. 0 for other front ends.
-    envoy_choices: usize,
+    has_envoy_fallbacks: bool,
 }
 
 /// The inputs and the result of a decision, for its log lines and its report.
@@ -76,11 +75,7 @@ impl Committer {
             engine_request: EngineRequestRules::new(settings),
             policy: settings.policy,
             transfers_kv: settings.transfers_kv,
-            envoy_choices: if settings.is_behind_envoy {
-                settings.choices
-            } else {
-                0
-            },
+            has_envoy_fallbacks: settings.is_behind_envoy && settings.choices > 1,
         }
     }
 
@@ -98,8 +93,8 @@ impl Committer {
         let ScoredPromptWithEngines { prompt, eligible } = matched;
         let changes = self.engine_request.apply(&request, &eligible, &choice);
         let hop = cluster_hop(&request, &eligible, &choice.decode);
-        let is_confined = choice.decode.predicted.len() < self.envoy_choices
-            && has_engine_with_other_weights(&request, &eligible, &choice, &changes);
+        let is_confined = self.has_envoy_fallbacks
+            && may_have_other_weights(&request, &eligible, &choice, &changes);
 
         // The front end gets the engines that it must talk to. The observer follows the others.
         let source = choice.take_source();
@@ -293,8 +288,9 @@ fn transfers(
     }))
 }
 
-/// Whether an engine of the pool would answer the chosen engine's request with other weights.
-fn has_engine_with_other_weights(
+/// Whether an engine of the pool would answer the chosen engine's request with other weights. A large pool is
+/// not searched.
+fn may_have_other_weights(
     request: &AdmittedRequest<'_>,
     eligible: &EligibleEngines,
     choice: &Choice,
@@ -311,8 +307,11 @@ fn has_engine_with_other_weights(
         prefill.any(|prefill| !engine.may_share_cache_with(prefill.engine()))
     };
 
-    let mut engines = eligible.snapshot.engines.iter();
-    engines.any(|engine| mistakes_name(engine) || mistakes_cache(engine))
+    let engines = &eligible.snapshot.engines;
+    engines.len() > COMPARED_WHOLE_MAX
+        || engines
+            .iter()
+            .any(|engine| mistakes_name(engine) || mistakes_cache(engine))
 }
 
 fn cluster_hop(

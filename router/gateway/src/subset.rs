@@ -6,6 +6,8 @@ mod named_model;
 pub(crate) mod search;
 pub(crate) mod stored;
 
+use std::sync::Arc;
+
 use router_decision::{Subset, SubsetEntry, engines_for_unread_name, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, PoolSnapshot};
 use router_openai::{ApiPath, Refused, RefusedKind, SteeringFields, names_model, truncated};
@@ -59,17 +61,21 @@ impl Gateway {
         let mut engines = Vec::from_iter(snapshot.destinations());
         engines.retain(|engine| allows(&subset, engine) && request.clusters.allows(engine));
 
-        let judge = || engines_for_unread_name(&engines, &model, path, lora_path.as_deref());
-        let mut permitted = judge();
-        if permitted.is_err() && engines.iter().any(|engine| engine.may_list_soon()) {
+        let has_model = |engine: &&Arc<Engine>| engine.has_model(&model) == Some(true);
+        if !engines.iter().any(has_model) && engines.iter().any(|engine| engine.may_list_soon()) {
             self.engines.relist(None).await;
-            permitted = judge();
         }
 
-        let permitted = permitted.map_err(|refused| match refused.kind {
+        let permitted = engines_for_unread_name(&engines, &model, path, lora_path.as_deref());
+        let mut permitted = permitted.map_err(|refused| match refused.kind {
             RefusedKind::UnknownModel if self.is_expected(&model) => model_away(&model),
             _ => refused,
         })?;
+
+        // The lists may be newer than `subset`.
+        if permitted.iter().any(has_model) {
+            permitted.retain(|engine| engine.has_model(&model) != Some(false));
+        }
         if permitted.len() == engines.len() {
             return Ok(subset);
         }

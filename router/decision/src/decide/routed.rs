@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 use crate::lifecycle::PrefillPrompt;
 use crate::{ClusterHop, Prefill, REGIONS_HEADER, Requirements, ResponseObserver};
 
+/// More tries than a route of Envoy is expected to have.
+const ENVOY_TRIES_MAX: usize = 10;
+
 /// Tells an engine with several data-parallel ranks which one to use.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
 
@@ -80,9 +83,13 @@ impl Routed {
     pub fn fix_destinations(&mut self, choices: usize) {
         self.fix_headers();
 
-        if self.is_confined && self.endpoints.len() < choices {
-            let repeated = self.endpoints.iter().cycle().take(choices);
-            self.endpoints = repeated.cloned().collect();
+        if self.is_confined && choices > 1 {
+            self.endpoints.truncate(choices);
+            let repeated = self.endpoints.iter().cycle();
+            self.endpoints = repeated
+                .take(ENVOY_TRIES_MAX.max(choices))
+                .cloned()
+                .collect();
         }
     }
 

@@ -254,7 +254,7 @@ async fn envoys_destinations(picker: &Picker) -> Vec<String> {
 
 #[tokio::test]
 async fn envoy_retries_at_the_same_engine_if_another_would_answer_with_its_own_model() {
-    for (other_kind, tries) in [("sglang", 3), ("vllm", 1)] {
+    for (other_kind, tries) in [("sglang", 10), ("vllm", 1)] {
         let picker = Picker::with(pool(Strategy::LoadOnly, &SGLANG[..2]), &[], behind_envoy());
         list_adapter(&picker, &SGLANG[..1], "sglang");
         picker.lists(

@@ -249,7 +249,11 @@ fn path_of(headers: &Headers) -> String {
 /// `ip:port` or `[ip]:port`, separated by commas, without scope ids.
 fn destination(endpoints: &[SocketAddr], most: usize) -> String {
     let plain = |address: &SocketAddr| SocketAddr::new(address.ip(), address.port()).to_string();
-    let chosen: Vec<String> = endpoints.iter().take(most.max(1)).map(plain).collect();
+
+    // Repeats of the first endpoints do not count.
+    let first = &endpoints[..most.max(1).min(endpoints.len())];
+    let chosen = endpoints.iter().filter(|address| first.contains(address));
+    let chosen: Vec<String> = chosen.map(plain).collect();
     chosen.join(",")
 }
 
@@ -279,6 +283,15 @@ mod tests {
         let ones = uuid_text(u128::MAX);
         assert_eq!(zeros, "00000000-0000-4000-8000-000000000000");
         assert_eq!(ones, "ffffffff-ffff-4fff-bfff-ffffffffffff");
+    }
+
+    #[test]
+    fn repeated_endpoints_stay_in_a_list_that_is_cut() {
+        let endpoints = ["10.0.0.1:1"; 3].map(|address| address.parse().unwrap());
+        assert_eq!(
+            destination(&endpoints, 2),
+            "10.0.0.1:1,10.0.0.1:1,10.0.0.1:1"
+        );
     }
 
     #[test]

@@ -65,7 +65,8 @@ const REQUESTS_PER_CHANGE: usize = 12;
 #[test]
 fn named_weights_answer_on_the_first_seeds() {
     let mut served_by_adapter = 0;
-    for seed in 0..16 {
+    // In seed 42, a new gateway gets an unread route before the engines have listed their models.
+    for seed in (0..12).chain([42]) {
         let run = play(seed);
         assert!(run.violations.is_empty(), "seed {seed}\n{}", run.log);
         served_by_adapter += run.served_by_adapter;

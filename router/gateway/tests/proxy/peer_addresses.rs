@@ -131,7 +131,10 @@ async fn envoy_falls_back_from_a_peer_to_an_engine_only_without_the_peers_key() 
     let ohio = addresses("ohio", 1).await[0].1;
     let engine = TestEngine::start("far", crate::good).await;
 
-    for (key_file, fallback) in [(None, engine.address), (Some(key.path()), ohio)] {
+    for (key_file, fallbacks) in [
+        (None, vec![engine.address]),
+        (Some(key.path()), vec![ohio; 9]),
+    ] {
         let peers = vec![peer("ohio", ohio, None, key_file)];
         let gateway = cluster(None, &[engine.address], peers, Keys::default()).await;
         let scorers = Arc::new(Scorers::start(PickerSettings::default()));
@@ -148,6 +151,6 @@ async fn envoy_falls_back_from_a_peer_to_an_engine_only_without_the_peers_key() 
         routed.fix_destinations(2);
 
         let destinations = Vec::from_iter(routed.endpoints.iter().map(|it| it.id.address));
-        assert_eq!(destinations, [ohio, fallback]);
+        assert_eq!(destinations, [vec![ohio], fallbacks].concat());
     }
 }

@@ -326,6 +326,9 @@ impl Engine {
             .or_else(|| process.identity.clone())
             .unwrap_or(known);
         let has_reported_name = is_complete || identity.served_name.is_some();
+        // After a resize, SGLang does not reuse the blocks that the index lists. Its matches are then upper
+        // bounds, like those of a hybrid cache.
+        process.has_hybrid_cache |= is_complete && identity.is_resized;
         if process.identity.as_ref() != Some(&identity) {
             // A size that was read by another layout may be too small, and would have the index swept.
             let layout = process
