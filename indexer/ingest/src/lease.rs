@@ -224,6 +224,11 @@ impl LeaseKeeper {
         self.entries.contains_key(publisher)
     }
 
+    pub(crate) fn hears(&self, publisher: &Publisher) -> bool {
+        let entry = self.entries.get(publisher);
+        entry.is_some_and(|entry| entry.unheard_since.is_none())
+    }
+
     pub(crate) fn is_heard_elsewhere(&self, publisher: &Publisher) -> bool {
         self.others.hear(publisher)
     }

@@ -48,6 +48,7 @@
 //! - Stale, and the connection's messages belonged to an incarnation that has ended since: drop.
 //! - No replay, a new connection, and its first message (not 0) is exactly the expected one: append
 //!   it, then an empty `Gap`, because a restart of the engine may have ended the last connection.
+//!   Not if its stream id is that of the messages before it.
 //! - The same on this ingestor's first connection to the publisher: only append it. That is wrong
 //!   only if the engine has restarted, and has then sent, unheard, exactly as many messages as the
 //!   state has of its previous run. The blocks of those messages then stay until the next sweep.
@@ -83,7 +84,7 @@ mod tests;
 mod verification;
 mod work;
 
-use proto_model::{Cursor, Incarnation, Outcome, Trust};
+use proto_model::{Cursor, Incarnation, Outcome, StreamId, Trust};
 
 use crate::translate::pending::PendingMessage;
 use confirmation::Confirmation;
@@ -186,6 +187,8 @@ pub(crate) struct Sequencer {
     live_order: RecentLiveMessages,
     /// The incarnation that live messages of this connection were applied to.
     live_incarnation: Option<Incarnation>,
+    /// The stream id of the messages that were last appended. One with the same id follows no restart.
+    appended_stream: Option<StreamId>,
     /// The connections that the publisher has had to this ingestor.
     connections_opened: u64,
     /// Whether the newest live message arrived on the publisher's only open connection.
@@ -237,6 +240,7 @@ impl Sequencer {
 
             live_order: RecentLiveMessages::default(),
             live_incarnation: None,
+            appended_stream: None,
             connections_opened: 0,
             is_only_connection: true,
             awaits_first_message: false,

@@ -31,7 +31,7 @@ spec:
           - --page-size=64
           - --enable-metrics
           - --enable-cache-report
-          # Each rank adds its number to both ports, and listens in its own pod.
+          # Each rank adds its number to each port, and listens in its own pod.
           - '--kv-events-config={"publisher":"zmq","endpoint":"tcp://*:5600","replay_endpoint":"tcp://*:5700","snapshot_endpoint":"tcp://*:5900"}'
           env:
           - {name: HF_HOME, value: /weights}

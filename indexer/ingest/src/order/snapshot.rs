@@ -19,6 +19,9 @@
 //! 98 to 100, and the parts of an earlier load, are stale and cannot take a part's place. The loading
 //! ingestor does not count as hearing the publisher. If it dies, the next one finds those messages stale
 //! and begins anew.
+//!
+//! Another ingestor's lease may still hear the publisher, until that ingestor sees the cursor move. Readers
+//! then take the first parts as `exact`. All their blocks are the engine's, but matches can be too short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -42,7 +42,10 @@ impl Sequencer {
         outcome: &Outcome,
         before: Option<Cursor>,
     ) {
-        let is_identified = has_stream_id(&messages);
+        let stream = messages.last().and_then(|last| last.message.stream);
+        let is_known_run = stream.is_some() && self.appended_stream == stream;
+        self.appended_stream = stream;
+
         let joined_at = messages.iter().rposition(|message| message.unverified);
         let uncertain =
             joined_at.is_some_and(|index| is_applied_by_sequence_alone(index, outcome, &messages));
@@ -62,13 +65,12 @@ impl Sequencer {
         }
 
         self.finish_messages(messages, outcome);
-        // The stream id of an engine with snapshots shows a restart by itself.
-        if uncertain && !(is_identified && self.snapshots.is_offered()) {
+        if uncertain && !is_known_run {
             self.mark_suspect();
         }
 
         // Another ingestor's load of a snapshot may be unfinished.
-        if outcome.stale > 0 && outcome.applied == 0 && is_identified {
+        if outcome.stale > 0 && outcome.applied == 0 && stream.is_some() {
             self.cursor_moved();
         }
 

@@ -117,7 +117,9 @@ impl Publishers {
 
         let mut changed = Vec::new();
         for (publisher, known) in &mut self.known {
-            known.is_leased = was_established && self.lease.names(publisher);
+            // This renewal may predate a snapshot's load, which must not begin while the lease hears it.
+            let hears_load = known.sequencer.is_loading_snapshot() && self.lease.hears(publisher);
+            known.is_leased = was_established && self.lease.names(publisher) && !hears_load;
             if known.sequencer.cross_check_began_at().is_some() || known.sequencer.has_work() {
                 changed.push(Arc::clone(publisher));
             }

@@ -61,7 +61,8 @@ impl RankPorts {
 }
 
 /// The topic's own engine if that has the rank, or else the next port of its host that has only this
-/// rank. `None` if the pool has neither, or no topic has named the stream.
+/// rank. An engine's ports are consecutive, so a more distant one is another engine's.
+/// `None` if the pool has neither, or no topic has named the stream.
 fn serving_endpoint(named: &PublisherStreamDescriptor, pool: &[PoolEngine]) -> Option<Endpoint> {
     named.named_by?;
     let endpoint = &named.publisher.endpoint;
@@ -69,11 +70,10 @@ fn serving_endpoint(named: &PublisherStreamDescriptor, pool: &[PoolEngine]) -> O
     let first: SocketAddr = endpoint.address().parse().ok()?;
 
     let serves_rank = |engine: &&PoolEngine| {
-        let port = engine.address.port();
-        let has_rank = if port == first.port() {
-            engine.ranks.contains(&rank) || (engine.ranks.is_empty() && rank == 0)
-        } else {
-            port > first.port() && rank > 0 && engine.ranks == [rank]
+        let has_rank = match engine.address.port().checked_sub(first.port()) {
+            Some(0) => engine.ranks.contains(&rank),
+            Some(offset) => u32::from(offset) <= rank && engine.ranks == [rank],
+            None => false,
         };
         has_rank && engine.address.ip().to_canonical() == first.ip()
     };
@@ -164,7 +164,7 @@ mod tests {
         late.correct(stream("10.0.0.1:8000", 1));
         assert_eq!(late.take_misnamed(), None);
 
-        sender.send_replace(pool(&[]));
+        sender.send_replace(pool(&[("10.0.0.1:8000", &[0]), ("10.0.0.1:9001", &[1])]));
         assert_eq!(late.take_misnamed(), None);
     }
 }

@@ -409,6 +409,24 @@ fn snapshot_whose_ingestor_dies_at_any_step_is_loaded_anew() {
 }
 
 #[test]
+fn first_message_of_a_connection_is_suspect_unless_its_stream_id_was_appended_before() {
+    for (earlier_stream, expected) in [(None, Trust::Suspect), (Some(STREAM), Trust::Exact)] {
+        let mut world = World::new(false, 1);
+        let mut first = world.published[0].clone();
+        first.message.stream = earlier_stream;
+        world.ingestors[0].sequencer.live(first, true, true);
+        (0..8).for_each(|_| world.append(0));
+
+        world.ingestors[0].sequencer.connected();
+        world.publish(true, [true, false]);
+        (0..8).for_each(|_| world.append(0));
+
+        let cursor = world.state.cursor(&world.publisher).unwrap();
+        assert_eq!((cursor.next, cursor.trust), (2, expected));
+    }
+}
+
+#[test]
 fn failing_snapshots_are_requested_ever_more_seldom() {
     let mut world = World::new(true, 20);
     let mut requests = 0;
