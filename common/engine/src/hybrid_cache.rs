@@ -1,9 +1,6 @@
 //! Detects whether an SGLang engine has a hybrid cache, with separate memory pools for Mamba states or
 //! sliding windows. A cache hit needs those too, but SGLang's KV events do not report them. The rules
 //! follow the source of SGLang 1.0.2.
-//!
-//! An engine that `/scale_elastic_ep` can resize counts as hybrid too, since its matches are upper bounds as
-//! well. It reuses a block only at the size at which it was cached, and events do not name that size.
 
 use serde_json::Value;
 
@@ -26,7 +23,7 @@ pub fn is_hybrid_cache_metric(name: &[u8]) -> bool {
 /// `None` if the engine does not say. `Some(false)` rules out only windows, because some Mamba models
 /// leave `uses_mamba_radix_cache` unset.
 pub(crate) fn has_hybrid_cache(server_info: &Value) -> Option<bool> {
-    if server_info["uses_mamba_radix_cache"] == true || server_info["max_ep_size"].is_u64() {
+    if server_info["uses_mamba_radix_cache"] == true {
         return Some(true);
     }
 
@@ -54,7 +51,6 @@ mod tests {
             (serde_json::from_str(plain).unwrap(), Some(false)),
             (json!({"internal_states": [{"memory_usage": {"token_capacity_swa": 4096}}]}), Some(true)),
             (json!({"uses_mamba_radix_cache": true, "disable_hybrid_swa_memory": true}), Some(true)),
-            (json!({"max_ep_size": 16, "disable_hybrid_swa_memory": true}), Some(true)),
             (json!({"disable_hybrid_swa_memory": true}), Some(false)),
             (json!({"disable_hybrid_swa_memory": false}), None),
             (Value::Null, None),

@@ -41,6 +41,8 @@ pub struct EngineIdentity {
     pub bootstrap_port: Option<u16>,
     /// `None`: the engine does not say.
     pub has_hybrid_cache: Option<bool>,
+    /// An elastic SGLang has another number of ranks than at its launch.
+    pub is_resized: bool,
     /// Only SGLang says so.
     pub has_lora_enabled: bool,
     pub metrics: MetricsLayout,
@@ -194,6 +196,7 @@ impl Queries<'_> {
             .map(str::to_owned);
         identity.bootstrap_port = bootstrap_port(server_info);
         identity.has_hybrid_cache = has_hybrid_cache(server_info);
+        identity.is_resized = is_resized(server_info);
         identity.has_lora_enabled = server_info["enable_lora"] == true;
         let reached_port = self.client.location().address.port();
         identity.metrics = MetricsLayout::of_sglang(server_info, reached_port);
@@ -302,15 +305,8 @@ impl EngineClient {
 /// See [`EngineIdentity::ranks`]. SGLang's Rust front end has a port for each rank, and each of them
 /// describes the whole engine too.
 fn sglang_ranks(server_info: &Value) -> Range<u32> {
-    let size = |field: &str| server_info[field].as_u64().unwrap_or(1);
-    let listener = &server_info["deployment_info"];
-    let count = server_info["kv_events"]["dp_size"]
-        .as_u64()
-        .or_else(|| listener["dp_size"].as_u64())
-        .unwrap_or_else(|| size("dp_size").saturating_mul(size("attn_dp_size")))
-        .min(RANKS_MAX as u64) as u32;
-
-    let present = match listener["dp_rank"].as_u64() {
+    let count = launched_rank_count(server_info);
+    let present = match server_info["deployment_info"]["dp_rank"].as_u64() {
         Some(own) if count > 1 && own < count.into() => return own as u32..own as u32 + 1,
         Some(_) => count,
         None => elastic_rank_count(server_info).unwrap_or(count),
@@ -320,6 +316,21 @@ fn sglang_ranks(server_info: &Value) -> Range<u32> {
     } else {
         0..0
     }
+}
+
+fn launched_rank_count(server_info: &Value) -> u32 {
+    let size = |field: &str| server_info[field].as_u64().unwrap_or(1);
+    server_info["kv_events"]["dp_size"]
+        .as_u64()
+        .or_else(|| server_info["deployment_info"]["dp_size"].as_u64())
+        .unwrap_or_else(|| size("dp_size").saturating_mul(size("attn_dp_size")))
+        .min(RANKS_MAX as u64) as u32
+}
+
+fn is_resized(server_info: &Value) -> bool {
+    let has_own_port = server_info["deployment_info"]["dp_rank"].is_u64();
+    let present = elastic_rank_count(server_info).filter(|_| !has_own_port);
+    present.is_some_and(|present| present != launched_rank_count(server_info))
 }
 
 /// The present ranks of an SGLang that `/scale_elastic_ep` can resize. Its sizes stay those of its launch.
@@ -460,6 +471,7 @@ mod tests {
                 "{info}"
             );
             assert_eq!(sglang_ranks(&info), expected, "{info}");
+            assert_eq!(is_resized(&info), expected.end.max(1) != launched, "{info}");
         }
     }
 

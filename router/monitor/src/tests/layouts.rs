@@ -88,6 +88,20 @@ async fn blocks_are_divided_among_ranks_only_for_the_python_front_end() {
 }
 
 #[tokio::test]
+async fn resized_sglang_gives_only_upper_bounds() {
+    for (present, expected) in [(2, None), (4, Some(true))] {
+        let info =
+            json!({"dp_size": 2, "max_ep_size": 8, "internal_states": vec![json!({}); present]});
+        let engine = sglang(info, sglang_metrics(0, 0)).await;
+        let pool = Pool::of(&[engine.address], quick());
+        settle(&pool, &engine).await;
+
+        let description = pool.engine(&engine.address).unwrap().description();
+        assert_eq!(description.unwrap().revision.has_hybrid_cache, expected);
+    }
+}
+
+#[tokio::test]
 async fn load_is_read_at_the_port_of_the_metrics_server() {
     let metrics = TestEngine::with_metrics(sglang_metrics(7, 0)).await;
     let info = json!({"metrics_server_port": metrics.address.port()});
