@@ -112,10 +112,10 @@ fn salt_for_engine(sender: Sender<'_>, sent: &str) -> String {
         Sender::Key(_) => return sent.to_owned(),
     };
 
-    let is_tenant_wide = match sender {
-        Sender::Tenant(_) => sent.is_empty(),
-        Sender::Key(_) => sent.ends_with(TENANT_WIDE_SALT_END),
-    };
+    // A gateway before this one may have set the salt.
+    let was_tenant_wide =
+        sent.starts_with(TENANT_SALT_PREFIX) && sent.ends_with(TENANT_WIDE_SALT_END);
+    let is_tenant_wide = sent.is_empty() || was_tenant_wide;
     let end = if is_tenant_wide {
         TENANT_WIDE_SALT_END
     } else {
@@ -127,6 +127,16 @@ fn salt_for_engine(sender: Sender<'_>, sent: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenant_wide_salt_stays_recognizable_behind_a_second_gateway() {
+        let is_wide_after_two = |sent| {
+            let first = salt_for_engine(Sender::Tenant("support"), sent);
+            salt_for_engine(Sender::Tenant("paris"), &first).ends_with(TENANT_WIDE_SALT_END)
+        };
+
+        assert_eq!(["", "sql-all"].map(is_wide_after_two), [true, false]);
+    }
 
     #[test]
     fn tenant_salt_is_the_same_in_every_release() {
