@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{EngineClient, EngineKind, is_denied, is_transient};
+use crate::{EngineClient, EngineKind, WeightsRevision, is_denied, is_transient};
 
 /// vLLM says whether it is paused only between two steps.
 const PAUSE_STATE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,6 +42,11 @@ pub enum Action {
     /// A step of a change of weights: as `ResetOffloaded`, and also if the pause has kept requests.
     #[serde(skip)]
     ResetWhilePaused,
+    /// A step of a change of weights: vLLM keeps listing the path of its launch, so its version gets the new one.
+    #[serde(skip)]
+    NoteLoadedPath {
+        path: String,
+    },
 }
 
 impl Action {
@@ -70,6 +75,10 @@ impl Action {
             (Self::ResetWhilePaused, EngineKind::Vllm) => (
                 "/reset_prefix_cache?reset_external=true&reset_running_requests=true",
                 json!({}),
+            ),
+            (Self::NoteLoadedPath { path }, EngineKind::Vllm) => (
+                "/update_weight_version",
+                json!({"new_version": format!("{}{path}", WeightsRevision::LOADED_FROM)}),
             ),
             (Self::Resume, EngineKind::Vllm) => ("/resume", json!({})),
             (Self::Reset, EngineKind::Vllm) => ("/reset_prefix_cache", json!({})),

@@ -38,6 +38,9 @@ pub enum WeightsMatch {
 }
 
 impl WeightsRevision {
+    /// Begins a `weight_version` whose rest is the path from which KVAtlas has had the engine load its weights.
+    pub const LOADED_FROM: &str = "kvatlas-loaded-from:";
+
     /// Different values count as different weights, because a rollout can replace the files at one root.
     pub const LABEL: &str = "disaggregatedset.x-k8s.io/revision";
 

@@ -108,10 +108,39 @@ impl Checks<'_> {
         if !self.caches_handled {
             self.allow_old_blocks(action, outdated, &states).await?;
             self.allow_reset(outdated).await?;
+            if matches!(action, Action::LoadWeights { .. }) {
+                self.allow_other_weights(outdated).await?;
+            }
         }
 
         let ids = outdated.iter().map(|engine| engine.id);
         Ok(ids.zip(states.into_iter().flatten()).collect())
+    }
+
+    /// A vLLM without a `weight_version` does not show its new weights, and would keep its partners.
+    async fn allow_other_weights(&self, changed: &[Arc<Engine>]) -> Result<(), String> {
+        let hides_change = |engine: &&Arc<Engine>| {
+            engine.kind() == Some(EngineKind::Vllm) && !engine.reports_weight_version()
+        };
+        let is_left_partner = |other: &&Arc<Engine>| {
+            let is_partner = |engine: &Arc<Engine>| {
+                engine.endpoint.role() != other.endpoint.role()
+                    && engine.may_share_cache_with(other)
+            };
+            changed.iter().all(|engine| engine.id != other.id)
+                && changed.iter().filter(hides_change).any(is_partner)
+        };
+
+        let snapshot = self.pool.current();
+        let partners = snapshot.all().filter(is_left_partner);
+        let names = Vec::from_iter(partners.map(|engine| engine.endpoint.name.clone()));
+        self.refuse_for(&names, |names| {
+            format!(
+                "{names} would keep the old weights, and exchange KV cache with an engine that has the new \
+                 ones. Select the engines of both roles. If one side is drained, add {FLAG}"
+            )
+        })
+        .await
     }
 
     async fn allow_old_blocks(

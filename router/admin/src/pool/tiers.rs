@@ -92,7 +92,7 @@ impl<'a> TierEvidence<'a> {
             Some(kind) => engine.client().configured_tiers(kind).await,
             None => None,
         };
-        if configured.is_none() && self.indexed.is_none() {
+        if configured.is_none() && self.ranks_of(engine).next().is_none() {
             return None;
         }
 

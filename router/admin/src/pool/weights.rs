@@ -159,11 +159,12 @@ impl WeightsChange<'_> {
     /// Returns the engines that must not resume.
     async fn load_and_reset(&self, was_paused: &EngineSet, progress: &mut Progress) -> EngineSet {
         let all = EngineSet::from_iter(self.targets.engines().iter().map(|engine| engine.id));
+        let mut not_unloaded = EngineSet::new();
         if let Action::LoadAdapter { name, .. } = self.action {
             let outdated = EngineSet::from_iter(self.states.keys().copied());
             let loaded = self.among(&outdated, |engine| engine.lists(name) == Some(true));
             let unload = Action::UnloadAdapter { name: name.clone() };
-            self.step("the unload", &unload, &loaded, progress).await;
+            not_unloaded = self.step("the unload", &unload, &loaded, progress).await;
         }
 
         let mut failed = EngineSet::new();
@@ -186,15 +187,35 @@ impl WeightsChange<'_> {
         let mut in_doubt = self.step("the reset", &reset, &stopped, progress).await;
 
         // An adapter that fails to load leaves the other weights as they were.
-        if matches!(self.action, Action::LoadWeights { .. }) {
+        let rejected = &failed - &not_unloaded;
+        in_doubt.extend(&not_unloaded & &stopped);
+        if let Action::LoadWeights { path } = self.action {
             in_doubt.extend(&failed & &stopped);
-        } else if !failed.is_empty() {
+            in_doubt.extend(self.note_path(path, &(&stopped - &failed), progress).await);
+        } else if !rejected.is_empty() {
             progress.problems.push(format!(
                 "these engines have rejected the adapter, and any older version is unloaded there: {}",
-                listed(&self.names(&failed))
+                listed(&self.names(&rejected))
             ));
         }
         in_doubt
+    }
+
+    /// Lets every picker see which engines have the new weights. Returns the engines that have failed.
+    async fn note_path(
+        &self,
+        path: &str,
+        loaded: &EngineSet,
+        progress: &mut Progress,
+    ) -> EngineSet {
+        let engines = self.among(loaded, |engine| {
+            engine.kind() == Some(EngineKind::Vllm) && engine.reports_weight_version()
+        });
+        let note = Action::NoteLoadedPath {
+            path: path.to_owned(),
+        };
+        self.step("setting the version", &note, &engines, progress)
+            .await
     }
 
     async fn resume(&self, engines: &EngineSet, progress: &mut Progress) {

@@ -42,6 +42,12 @@ impl Engine {
         self.has_known_weights.load(Acquire)
     }
 
+    pub fn reports_weight_version(&self) -> bool {
+        let process = self.process.lock();
+        let reported = process.reported_weights.as_ref();
+        reported.is_some_and(|reported| reported.weight_version.is_some())
+    }
+
     /// Ignores the report of an earlier run.
     pub(crate) fn take_reported_weights(&self, run: u64, reported: Option<ReportedWeights>) {
         let mut process = self.process.lock();
@@ -71,14 +77,51 @@ impl Engine {
     pub(super) fn update_weights(&self, process: &ObservedEngineProcess) {
         let reported = process.reported_weights.clone().unwrap_or_default();
         let listed = WeightsRevision::new(self.models().as_deref(), process.revision_label.clone());
-        let root = reported.model_path.or(listed.root);
+        let version = reported
+            .weight_version
+            .filter(|version| version != NO_VERSION);
+        let loaded_from = version
+            .as_deref()
+            .and_then(|version| version.strip_prefix(WeightsRevision::LOADED_FROM));
 
+        // The label names the weights of the launch.
+        let (root, label, version) = match loaded_from {
+            Some(path) => (Some(path.to_owned()), None, None),
+            None => (reported.model_path.or(listed.root), listed.label, version),
+        };
         self.weights.store(Arc::new(WeightsRevision {
             root: root.map(|root| root.trim_end_matches('/').to_owned()),
-            label: listed.label,
-            version: reported
-                .weight_version
-                .filter(|version| version != NO_VERSION),
+            label,
+            version,
         }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use common_engine::ModelList;
+    use serde_json::json;
+
+    use super::*;
+
+    fn engine(launched_with: &str, version: &str) -> Arc<Engine> {
+        let engine = Engine::at(([10, 0, 0, 1], 80).into());
+        let models = json!({"data": [{"id": "m", "root": launched_with}]});
+        engine.listed(ModelList::read(models.to_string().as_bytes()).unwrap());
+
+        let run = engine.process.lock().run;
+        engine.take_reported_weights(
+            run,
+            serde_json::from_value(json!({"weight_version": version})).ok(),
+        );
+        engine
+    }
+
+    #[test]
+    fn reloaded_engine_is_paired_by_the_path_of_its_new_weights() {
+        let reloaded = engine("/old", "kvatlas-loaded-from:/new");
+
+        assert!(!reloaded.may_share_cache_with(&engine("/old", NO_VERSION)));
+        assert!(reloaded.may_share_cache_with(&engine("/new", NO_VERSION)));
     }
 }

@@ -210,9 +210,9 @@ pub(crate) fn missing_adapter(engine: &Engine) -> Option<Finding> {
         subject: "LoRA adapters".to_owned(),
         seen: format!("{} lacks the adapter {failure}", engine.endpoint.name),
         expected: "the adapter at every engine of its base model".to_owned(),
-        fix: "check that the engine can read the adapter's path and allows loading at run time. To \
-                 replace other weights, run `kvatlas pool pause`, `unload-adapter NAME`, `load-adapter NAME PATH`, \
-                 `reset --offloaded` and `resume`"
-            .to_owned(),
+        fix:
+            "check that the engine can read the adapter's path and allows loading at run time. To \
+                 replace other weights, run `kvatlas pool load-adapter NAME PATH`"
+                .to_owned(),
     })
 }

@@ -26,6 +26,7 @@ fn engine(kind: &str, failing: &'static str) -> TestEngine {
     });
 
     engine.route("", 404, "");
+    engine.route("/server_info", 200, "{}");
     list(&engine, kind, None);
     engine
 }
@@ -127,6 +128,7 @@ fn load_weights_empties_the_cache_that_a_busy_sglang_has_kept() {
         asked.answer(status, "connection: close\r\n", body).await;
     });
     sglang.route("", 404, "");
+    sglang.route("/server_info", 200, "{}");
     list(&sglang, "sglang", None);
     let gateway = gateway(&[&sglang]);
 
@@ -162,6 +164,74 @@ fn load_weights_changes_no_engine_if_one_fails_to_pause() {
 
     assert_eq!(steps(&good), [PAUSE, RESUME]);
     assert_eq!(steps(&bad), [PAUSE, RESUME]);
+}
+
+#[test]
+fn load_weights_writes_the_new_path_into_the_version_of_vllm() {
+    let engine = plain_vllm();
+    engine.route("/weight_info", 200, r#"{"weight_version": "default"}"#);
+    let gateway = gateway(&[&engine]);
+    wait_for("a second check", || {
+        (engine.heads_of("/weight_info").len() > 1).then_some(())
+    });
+
+    assert_eq!(pool(&gateway, "load-weights /new"), (0, String::new()));
+
+    let has_path = |(_, body): &(String, String)| body.contains("kvatlas-loaded-from:/new");
+    assert!(engine.asked.lock().unwrap().iter().any(has_path));
+    assert_eq!(
+        steps(&engine),
+        [PAUSE, LOAD, RESET, "/update_weight_version", RESUME]
+    );
+}
+
+#[test]
+fn load_weights_at_one_role_is_refused_if_its_engines_report_no_version() {
+    let (prefill, decode) = (plain_vllm(), plain_vllm());
+    let [prefill_flag, decode_flag] = [("prefill", &prefill), ("decode", &decode)]
+        .map(|(role, engine)| format!("--{role}={}", engine.address));
+    let gateway = start(Role::Gateway, &[&prefill_flag, &decode_flag]);
+    for engine in [&prefill, &decode] {
+        wait_for("a second check", || {
+            (engine.heads_of("/v1/models").len() > 1).then_some(())
+        });
+    }
+
+    let refused = pool(
+        &gateway,
+        &format!("load-weights /new --engine {}", prefill.address),
+    );
+
+    assert_refused(&refused, "both roles", &[&prefill, &decode]);
+}
+
+#[test]
+fn load_weights_is_refused_if_nothing_tells_the_tiers_of_an_engine() {
+    let sglang = engine("sglang", "no step");
+    sglang.route("/server_info", 404, "");
+    let gateway = gateway(&[&sglang]);
+
+    let refused = pool(&gateway, "load-weights /new");
+
+    assert_refused(&refused, "neither /server_info nor the index", &[&sglang]);
+}
+
+#[test]
+fn replacing_an_adapter_leaves_an_engine_paused_that_has_kept_the_old_one() {
+    let engine = vllm(None, "lora_adapter");
+    list(&engine, "vllm", Some("/v1"));
+    let gateway = gateway(&[&engine]);
+
+    let (status, said) = pool(
+        &gateway,
+        &format!("load-adapter sql /v2 --engine {}", engine.address),
+    );
+
+    assert!(
+        status == 1 && said.contains("remain paused") && !said.contains("is unloaded"),
+        "{said}"
+    );
+    assert_eq!(steps(&engine), [PAUSE, UNLOAD_ADAPTER, LOAD_ADAPTER, RESET]);
 }
 
 #[test]

@@ -19,8 +19,7 @@ pub(super) fn prompts_file(port: u16) -> Option<PathBuf> {
         tracing::warn!(
             folder = %folder.display(),
             %error,
-            "conversations, drains and adapters are not saved, so a restart may forget them: set \
-             TMPDIR or --data"
+            "conversations, drains and adapters are not saved, so a restart may forget them: set TMPDIR"
         );
         return None;
     }
