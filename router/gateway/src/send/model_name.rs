@@ -16,8 +16,8 @@ use super::RetryingRequestSender;
 use super::upstream::EngineAnswer;
 use crate::gateway::Gateway;
 
-/// In the body of SGLang's status 400, which goes on to list all its adapters.
-const NEVER_LOADED: &[u8] = b"LoRA adapter that has never been loaded";
+/// In the bodies of SGLang's status 400 for an adapter that it lacks. The first goes on to list all its adapters.
+const ADAPTER_REFUSALS: [&[u8]; 2] = [b"has never been loaded", b"but LoRA is not enabled"];
 
 /// An error's body follows its head at once.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,29 +31,33 @@ impl Gateway {
         }
 
         let refused = unlisted_model(self.engines.current().engines.iter(), model);
-        let may_be_listed_soon = lacks_model && refused.kind != RefusedKind::UnknownModel;
-        (may_be_listed_soon || answer.response.status() == 400).then_some(refused)
+        let may_be_listed_soon = refused.kind != RefusedKind::UnknownModel;
+        let is_replaced = may_be_listed_soon || answer.response.status() == 400;
+        (lacks_model && is_replaced).then_some(refused)
     }
 }
 
 impl RetryingRequestSender<'_> {
     /// Lets SGLang's refusal of an adapter that it never had count as 404.
     pub(super) async fn mark_unknown_adapter(&self, answer: &mut EngineAnswer) {
-        let is_unlisted = matches!(
-            answer.upstream.engine.resolve_name(&self.routed.model),
-            NameAtEngine::SglangAdapter {
-                is_listed: false,
-                ..
-            }
-        );
-        if !is_unlisted {
+        let model = &self.routed.model;
+        let may_be_unknown = match answer.upstream.engine.resolve_name(model) {
+            NameAtEngine::SglangAdapter { is_listed, .. } => !is_listed,
+            // Once it has new weights, SGLang splits its served name at a colon too.
+            NameAtEngine::BaseModel => model.contains(':'),
+            _ => false,
+        };
+        if !may_be_unknown {
             return;
         }
 
         if answer.opening.is_empty() && !answer.response.body().is_end_stream() {
             let _ = timeout(ERROR_BODY_TIMEOUT, answer.read_piece()).await;
         }
-        if find(&answer.opening, NEVER_LOADED).is_some() {
+        if ADAPTER_REFUSALS
+            .iter()
+            .any(|text| find(&answer.opening, text).is_some())
+        {
             answer.status = 404;
         }
     }

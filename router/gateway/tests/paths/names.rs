@@ -65,8 +65,9 @@ const REQUESTS_PER_CHANGE: usize = 12;
 #[test]
 fn named_weights_answer_on_the_first_seeds() {
     let mut served_by_adapter = 0;
-    // In seed 42, a new gateway gets an unread route before the engines have listed their models.
-    for seed in (0..12).chain([42]) {
+    // In seed 42, a new gateway gets an unread route before the engines have listed their models. In
+    // seed 85, an SGLang with a colon in its name has just got new weights.
+    for seed in (0..12).chain([42, 85]) {
         let run = play(seed);
         assert!(run.violations.is_empty(), "seed {seed}\n{}", run.log);
         served_by_adapter += run.served_by_adapter;
@@ -101,6 +102,7 @@ struct World {
 struct Routers {
     gateway: Port,
     picker: Arc<Decider>,
+    started_at: Instant,
     _monitors: JoinSet<()>,
 }
 
@@ -232,11 +234,14 @@ impl World {
         let route = self.draw(&[&ADAPTER_ROUTES[..], &OTHER_ROUTES[..]].concat());
         let body = json!({"model": name.text, "prompt": self.random.random::<u32>().to_string()});
 
+        // The served name of an SGLang with new weights takes a second query.
+        let is_router_new = self.routers.started_at.elapsed() < Duration::from_millis(10);
+        let is_known = |process: &Process| process.listed_base == process.base || !is_router_new;
         let has_server = self.engines.iter().any(|engine| {
             is_settled(engine)
                 && engine
                     .process()
-                    .is_some_and(|it| name.is_applied_by(&it, route))
+                    .is_some_and(|it| is_known(&it) && name.is_applied_by(&it, route))
         });
         let answer = self.routers.ask_gateway(route, &body.to_string()).await;
         self.judge("gateway", route, &name, &[answer], has_server);
@@ -349,6 +354,7 @@ impl Routers {
         Self {
             gateway: Port::serving(gateway),
             picker,
+            started_at: Instant::now(),
             _monitors: monitors,
         }
     }

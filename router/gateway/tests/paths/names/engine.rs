@@ -117,7 +117,7 @@ impl Process {
         } else if adapter.is_empty() || !ADAPTER_ROUTES.contains(&path) {
             Ok(None)
         } else if !self.has_lora {
-            Err((400, "LoRA is not enabled"))
+            Err((400, "An adapter was requested, but LoRA is not enabled"))
         } else if self.adapters.contains(adapter) || self.evicted.contains(adapter) {
             Ok(Some(adapter))
         } else {
