@@ -98,7 +98,8 @@ def by_text(body: Mapping[str, Any], *, is_chat: bool) -> PickRequest:
         values = [body[name] for name in _PROMPT_FIELDS if body.get(name)]
         parts = [part for value in values for part in (value if isinstance(value, list) else [value])]
         text = "\n".join(json.dumps(part, ensure_ascii=False, default=str) for part in parts)
-        body = {"messages": [{"role": "user", "content": text}]}
+        salt = {"cache_salt": body["cache_salt"]} if body.get("cache_salt") else {}
+        body = {"messages": [{"role": "user", "content": text}], **salt}
     return {"chat": {**body, "chat_template": _UNKNOWN_TEMPLATE}}
 
 

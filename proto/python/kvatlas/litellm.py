@@ -218,10 +218,24 @@ class Routing(PromptCachingDeploymentCheck):  # type: ignore[misc]
         if not pick:
             return None
 
+        is_response = "input" in body if body else not first["litellm_params"].get("use_chat_completions_api")
+        if api == "responses" and is_response and "responses" not in request and ":" in pick.model:
+            await self._check_response(served_model, pick)
+
         deployment_id: str = engines[pick.endpoint.candidate]["model_info"]["id"]
         renamed = _renamed(first["litellm_params"]["model"], served_model, pick)
         self._keep(call, _Attempt(pick, deployment_id, model, api, body, renamed))
         return deployment_id
+
+    async def _check_response(self, model: str, pick: Pick) -> None:
+        """A call that is matched by text is picked as a chat, but SGLang applies no adapter to a response."""
+        request: PickRequest = {"responses": {"input": "?"}}
+        try:
+            if picks := await self._advisor.place(model, [request], [pick.endpoint.candidate], checks_model=True):
+                picks.cancel()
+        except BaseException:
+            pick.cancel()
+            raise
 
     async def _predict(
         self, api: str, call: Mapping[str, Any], deployment: Any, router: RouterState

@@ -395,6 +395,16 @@ class AdapterNames(unittest.IsolatedAsyncioTestCase):
                 await router.aresponses(model="qwen", input="Hi")
             self.assertEqual([engine.requested_models for engine in self.engines], [[], []])
 
+    async def test_a_response_for_an_adapter_at_sglang_also_fails_if_it_is_matched_by_text(self) -> None:
+        import litellm
+
+        router = self.start_router(("sglang", "sglang"))
+        plugin: Any = next(each for each in litellm.callbacks if hasattr(each, "_by_text_until"))
+        plugin._by_text_until["qwen", "responses"] = float("inf")
+
+        with self.assertRaises(litellm.BadRequestError):
+            await router.aresponses(model="qwen", input="Hi")
+
     async def test_responses_that_become_chats_get_the_adapter_at_sglang(self) -> None:
         import litellm
 

@@ -131,22 +131,22 @@ impl Filter {
     }
 
     /// A model that no engine lists may be expected back, or may be in another cluster.
-    fn explained(&self, mut refused: Refused, model: &str) -> Refused {
+    fn explained(&self, refused: Refused, model: &str) -> Refused {
         if refused.kind != RefusedKind::UnknownModel {
             return refused;
         }
 
+        if self.engines.away(model).is_some() {
+            return model_away(model);
+        }
+
         let snapshot = self.engines.current();
         let mut peers = snapshot.peers.iter();
-        if let Some(peer) = peers.find(|peer| peer.lists(model) == Some(true)) {
-            return model_at_peer(model, peer);
+        match peers.find(|peer| peer.lists(model) == Some(true)) {
+            Some(peer) => model_at_peer(model, peer),
+            None if self.absent_models.is_unlisted(model) => model_unlisted(model),
+            None => refused,
         }
-        if self.engines.away(model).is_some() {
-            refused = model_away(model);
-        } else if self.absent_models.is_unlisted(model) {
-            refused = model_unlisted(model);
-        }
-        refused
     }
 
     pub(crate) fn use_of(&self, engine: &Engine) -> EngineConversationTotals {

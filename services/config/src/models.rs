@@ -64,6 +64,9 @@ pub struct ModelSection {
     pub eagle: bool,
     pub engine: Option<EngineSection>,
     pub adapters: Vec<Lora>,
+    /// Those of `aliases` that are only the names of a pool's InferenceModels. They may be adapters.
+    #[serde(skip)]
+    pub pool_names: Vec<String>,
 }
 
 impl ModelSection {
@@ -202,19 +205,21 @@ impl HubSection {
 pub(crate) fn names(models: &[ModelSection]) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     for model in models {
-        for adapter in &model.adapters {
-            names.insert(adapter.name.clone(), model.name.clone());
+        let adapters = model.adapters.iter().map(|adapter| &adapter.name);
+        for name in adapters.chain(&model.aliases).chain([&model.name]) {
+            names.insert(name.clone(), model.name.clone());
         }
     }
-    names.extend(aliases(models));
     names
 }
 
-/// From each name and alias to its model's name.
+/// From each name that is known to mean a base model to that model's name.
 pub(crate) fn aliases(models: &[ModelSection]) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     for model in models {
-        for name in model.aliases.iter().chain([&model.name]) {
+        let aliases = model.aliases.iter();
+        let aliases = aliases.filter(|name| !model.pool_names.contains(name));
+        for name in aliases.chain([&model.name]) {
             names.insert(name.clone(), model.name.clone());
         }
     }

@@ -139,7 +139,8 @@ impl EngineNaming {
             NameAtEngine::Foreign => return Some(NameObstacle::Foreign),
             NameAtEngine::PlainAdapter(_) => true,
             NameAtEngine::SglangAdapter { name, is_listed } => match self.sglang {
-                SglangAdapterChoice::ByField => return None,
+                // An unlisted name with a colon may be another base model's adapter.
+                SglangAdapterChoice::ByField if is_listed || !name.contains(':') => return None,
                 SglangAdapterChoice::Irrelevant if is_listed => return None,
                 _ if engine.has_unloaded(name) => return Some(NameObstacle::Unloaded),
                 SglangAdapterChoice::ByModelName => is_listed,

@@ -238,6 +238,18 @@ async fn request_without_a_name_or_for_default_needs_a_pool_with_one_base_model(
     }
 }
 
+#[tokio::test]
+async fn lora_path_does_not_let_an_adapter_answer_for_another_base_model() {
+    let picker = Picker::new(pool(Strategy::LoadOnly, &SGLANG[..1]), &[]);
+    list_adapter(&picker, &SGLANG[..1], "sglang");
+
+    let routed = picker
+        .route(post(CHAT, r#"{"model":"other:sql","lora_path":"sql"}"#))
+        .await;
+
+    assert!(routed.is_err());
+}
+
 fn behind_envoy() -> PickerSettings {
     PickerSettings {
         is_behind_envoy: true,

@@ -109,10 +109,8 @@ impl Engine {
         }
 
         let process = self.process.lock();
-        // Only a client's request brings the key for the next list.
-        let lacks_key = process.wants_key && !self.shared.settings.has_key();
         match process.listed.outcome {
-            _ if process.listed.list.is_some() => process.listed.is_outdated && !lacks_key,
+            _ if process.listed.list.is_some() => process.listed.is_outdated,
             None | Some(ListOutcome::Withheld) => true,
             Some(ListOutcome::Unanswered) => {
                 self.shared.reaches_engines.load(Relaxed) || self.last_load().is_some()

@@ -75,17 +75,16 @@ impl Engines {
     }
 
     /// Whether an engine wants a key for its list of models, and none is configured. With
-    /// `has_no_list`, only engines count that no client's key has opened yet.
+    /// `has_no_list`, only engines count that no client's key has opened since their start.
     pub fn lacks_key(&self, has_no_list: bool) -> bool {
         if self.shared.settings.has_key() || !self.shared.key_was_wanted.load(Relaxed) {
             return false;
         }
-        if has_no_list && self.same_models().is_some() {
-            return false;
-        }
 
         let lacks_key = |engine: &Arc<Engine>| {
-            let counts = !has_no_list || engine.models.load().is_none();
+            let is_restarted =
+                || engine.health_tier() < HealthTier::LastResort && engine.awaits_list();
+            let counts = !has_no_list || engine.models.load().is_none() || is_restarted();
             counts && engine.process.lock().wants_key
         };
         self.current().engines.iter().any(lacks_key)

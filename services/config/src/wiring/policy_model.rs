@@ -69,6 +69,10 @@ pub fn add_policy_model<'a>(
         .filter(|name| !models.iter().any(|model| has_name(model, name)))
         .collect();
     let model = &mut models[index];
+    let of_pool = unused_names
+        .iter()
+        .filter(|name| *name != source && *name != short);
+    model.pool_names.extend(of_pool.cloned());
     model.aliases.extend(unused_names);
 
     complete(model, source, routing)?;
@@ -260,6 +264,11 @@ mod tests {
 
         assert_eq!(model.name, "Qwen3-32B");
         assert_eq!(model.aliases, ["Qwen/Qwen3-32B", "served"]);
+        let base_names = crate::models::aliases(std::slice::from_ref(&model));
+        assert_eq!(
+            Vec::from_iter(base_names.keys()),
+            ["Qwen/Qwen3-32B", "Qwen3-32B"]
+        );
         assert_eq!(model.source.as_deref(), Some("Qwen/Qwen3-32B"));
         assert_eq!(
             (model.profile, model.block_size),
