@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn hybrid_cache_is_detected_from_server_info() {
-        let plain = include_str!("../../../testdata/sglang/answers/v1.0.1-decode-server-info.json");
+        let plain = include_str!("../../../testdata/sglang/answers/v1.0.2-decode-server-info.json");
 
         #[rustfmt::skip]
         let table = [

@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn offload_tiers_of_sglang_outlast_a_reset_with_a_storage_backend() {
-        let plain = include_str!("../../../testdata/sglang/answers/v1.0.1-decode-server-info.json");
+        let plain = include_str!("../../../testdata/sglang/answers/v1.0.2-decode-server-info.json");
         let mut info: Value = serde_json::from_str(plain).unwrap();
         assert_eq!(OffloadTiers::of_sglang(&info), OffloadTiers::NONE);
 

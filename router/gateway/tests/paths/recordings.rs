@@ -22,7 +22,7 @@ pub(crate) const PROMPT_TOKENS: u32 = 1_000;
 
 pub(crate) fn error_body(setup: Setup, status: u16) -> String {
     let body = if setup.is_sglang() {
-        recorded!("sglang/answers/v1.0.1-no-bootstrap-chat.json")
+        recorded!("sglang/answers/v1.0.2-no-bootstrap-chat.json")
     } else {
         recorded!("vllm/answers/v0.32.0-refused-handshake-chat.json")
     };
@@ -33,9 +33,9 @@ pub(crate) fn error_body(setup: Setup, status: u16) -> String {
 /// empty, the connection closes in the middle of the body.
 pub(crate) fn failed_stream(setup: Setup, api: Api) -> (&'static str, &'static str) {
     match (setup.is_sglang(), api) {
-        (true, Api::Chat) => ("", recorded!("sglang/answers/v1.0.1-no-bootstrap-chat.sse")),
+        (true, Api::Chat) => ("", recorded!("sglang/answers/v1.0.2-no-bootstrap-chat.sse")),
         (true, Api::Responses) => {
-            let events = recorded!("sglang/answers/v1.0.1-no-bootstrap-responses.sse");
+            let events = recorded!("sglang/answers/v1.0.2-no-bootstrap-responses.sse");
             events.split_at(events.rfind("event: ").unwrap())
         }
         (false, Api::Chat) => (
@@ -86,7 +86,7 @@ pub(crate) fn served_events(api: Api, body: &Value) -> String {
 /// The fields of SGLang's `/server_info` that are read.
 pub(crate) fn server_info(role: Role) -> String {
     static RECORDED: LazyLock<Value> = LazyLock::new(|| {
-        recorded!("sglang/answers/v1.0.1-prefill-server-info.json")
+        recorded!("sglang/answers/v1.0.2-prefill-server-info.json")
             .parse()
             .unwrap()
     });
@@ -130,7 +130,7 @@ pub(crate) fn metrics_page(setup: Setup, readings: Readings) -> String {
             "sglang:realtime_tokens_total{",
             "sglang:token_usage{",
         ];
-        names.map(|name| series(recorded!("sglang/metrics/v1.0.1-generating-1.txt"), name))
+        names.map(|name| series(recorded!("sglang/metrics/v1.0.2-generating-1.txt"), name))
     });
 
     let all_series = match setup {

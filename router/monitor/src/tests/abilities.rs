@@ -51,7 +51,7 @@ async fn sglang(server_info: &'static str) -> TestEngine {
 
 #[tokio::test]
 async fn the_reported_bootstrap_port_holds_unless_the_operator_names_one() {
-    let server = sglang(recorded("sglang/answers/v1.0.1-prefill-server-info.json").leak()).await;
+    let server = sglang(recorded("sglang/answers/v1.0.2-prefill-server-info.json").leak()).await;
 
     let (engine, _task) = checked(&server, &[PREFILL]).await;
     assert_eq!(engine.reported_role(), Some(TransferRole::Prefill));

@@ -19,7 +19,7 @@ fn read(page: &str) -> EngineMetricsSample {
 }
 
 fn generating_sglang() -> [String; 2] {
-    [1, 2].map(|page| recorded(&format!("sglang/metrics/v1.0.1-generating-{page}.txt")))
+    [1, 2].map(|page| recorded(&format!("sglang/metrics/v1.0.2-generating-{page}.txt")))
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn prefill_times_are_read_from_vllm_and_sglang() {
     let vllm = recorded("vllm/metrics/v0.32.0-offloading.txt");
 
     for (page, expected) in [
-        (sglang, [9.0, 4.0, 1020.0, 224.0]),
+        (sglang, [9.0, 5.0, 1020.0, 224.0]),
         (vllm, [2.0, 2.0, 225.0, 225.0]),
     ] {
         let sums = read(&page).counters;

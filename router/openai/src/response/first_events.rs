@@ -225,7 +225,7 @@ mod tests {
                 too_long,
             ),
         ] {
-            let stream = recorded("sglang", &format!("v1.0.1-no-bootstrap-{api}.sse"));
+            let stream = recorded("sglang", &format!("v1.0.2-no-bootstrap-{api}.sse"));
 
             for (other, status) in [(cause, 500), (full, 503), (invalid, 400)] {
                 assert_eq!(
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn output_and_regular_ends_are_no_failure() {
-        for name in ["v1.0.1-whole-echo.sse", "v1.0.1-whole-generate.sse"] {
+        for name in ["v1.0.2-whole-echo.sse", "v1.0.2-whole-generate.sse"] {
             assert_eq!(
                 verdict(&recorded("sglang", name)),
                 ChunkProgressSignal::Token

@@ -201,7 +201,7 @@ mod tests {
     fn an_error_after_a_token_fails_the_stream_on_every_api() {
         let failed = Some(End::Failed(ResponseFault::Error(500)));
         for api in ["chat", "generate", "messages", "responses"] {
-            let name = format!("v1.0.1-no-bootstrap-{api}.sse");
+            let name = format!("v1.0.2-no-bootstrap-{api}.sse");
             assert_end(&recorded("sglang", &name), failed);
         }
         for api in ["chat", "messages"] {

@@ -10,7 +10,7 @@ const OF_PROMPT: &str = r#""input_token_logprobs":[[null,504,null],"#;
 fn recorded(name: &str) -> String {
     let root = env!("CARGO_MANIFEST_DIR");
     std::fs::read_to_string(format!(
-        "{root}/../../testdata/sglang/answers/v1.0.1-{name}"
+        "{root}/../../testdata/sglang/answers/v1.0.2-{name}"
     ))
     .unwrap()
 }

@@ -11,7 +11,7 @@ const JSON: &str = "application/json";
 const EVENTS: &str = "text/event-stream";
 
 fn sglang(name: &str) -> String {
-    recorded("sglang", &format!("v1.0.1-{name}"))
+    recorded("sglang", &format!("v1.0.2-{name}"))
 }
 
 async fn half((path, body): (ApiPath, &str), prefill: &str) -> Option<Box<PrefillResponseFields>> {
