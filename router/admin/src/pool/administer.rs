@@ -144,10 +144,19 @@ impl Administrator {
             caches_handled: request.caches_handled,
         };
 
+        let loads = matches!(
+            action,
+            Action::LoadWeights { .. } | Action::LoadAdapter { .. }
+        );
+        if loads && request.engines == "all" {
+            checks.allow_all_engines().await?;
+        }
+
         // The engines whose cached blocks the action makes wrong.
         let outdated = match action {
             Action::LoadWeights { .. } => targets.subset(|_| true),
             Action::LoadAdapter { name, path } => {
+                checks.allow_adapter_name(name).await?;
                 checks.allow_adapter().await?;
                 self.engines.relist(None).await;
                 targets.subset(replaces_adapter(&self.engines, &checks.tiers, name, path))

@@ -24,6 +24,49 @@ pub(super) struct Checks<'a> {
 }
 
 impl Checks<'_> {
+    /// Weights and adapters fit one base model.
+    pub(super) async fn allow_all_engines(&self) -> Result<(), String> {
+        let selected = self.targets.engines().iter();
+        let listed = selected.filter(|engine| !engine.awaits_served_name());
+
+        let mut bases: Vec<String> = Vec::new();
+        for engine in listed {
+            let is_known = |base: &String| engine.lists_as_base(base) || engine.is_alias(base);
+            if let Some(models) = engine.models().filter(|_| !bases.iter().any(is_known)) {
+                bases.extend(models.base_models().next().map(|base| base.id.clone()));
+            }
+        }
+        if bases.len() < 2 {
+            return Ok(());
+        }
+
+        self.refuse_for(&bases, |names| {
+            format!("the pool has several base models, and all would get these weights: {names}. Add --model NAME")
+        })
+        .await
+    }
+
+    /// A request for `name` must mean only this adapter.
+    pub(super) async fn allow_adapter_name(&self, name: &str) -> Result<(), String> {
+        let snapshot = self.pool.current();
+        let is_base = snapshot
+            .all()
+            .any(|engine| engine.lists_as_base(name) || engine.is_alias(name));
+        let fault = if is_base {
+            "is the name of a base model"
+        } else if name.is_empty() || name.trim() != name {
+            "is empty, or has spaces at an end, which SGLang removes"
+        } else {
+            return Ok(());
+        };
+
+        let shown = [format!("{name:.100}")];
+        self.refuse_for(&shown, |name| {
+            format!("`{name}` {fault}. Give the adapter another name")
+        })
+        .await
+    }
+
     /// For any adapter, also one with a new name. Where an engine's metrics show LMCache, routing keeps the
     /// adapters apart instead.
     pub(super) async fn allow_adapter(&self) -> Result<(), String> {
@@ -183,7 +226,8 @@ impl Checks<'_> {
         self.refuse_for(&unknown, |names| {
             format!(
                 "neither /server_info nor the index tells whether {names} has a storage tier, which would \
-                 keep the blocks of the old weights. If there is none, add {FLAG}"
+                 keep the blocks of the old weights. If the engine has an API key, set epp.scrape.key_file. \
+                 If it has no such tier, add {FLAG}"
             )
         })
         .await

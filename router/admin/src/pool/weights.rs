@@ -179,7 +179,15 @@ impl WeightsChange<'_> {
             }
             progress.answers.entry(id).or_insert(answer);
         }
-        self.pause(&(&(&unflushed - was_paused) - &progress.paused), progress)
+
+        // An SGLang that has failed to load still runs, and would answer from other weights than the rest.
+        let is_mixed = matches!(self.action, Action::LoadWeights { .. }) && failed != all;
+        let to_stop = if is_mixed {
+            &unflushed | &failed
+        } else {
+            unflushed
+        };
+        self.pause(&(&(&to_stop - was_paused) - &progress.paused), progress)
             .await;
 
         let stopped = &progress.paused | was_paused;

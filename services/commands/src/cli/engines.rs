@@ -9,8 +9,8 @@ use serde_json::Value;
 pub(crate) enum EngineAction {
     /// Load a LoRA adapter on the engines, or replace one.
     ///
-    /// If an adapter has had this name, the engines are paused and their caches emptied, as for
-    /// `load-weights`.
+    /// To replace an adapter, give another path, or unload it first. The engines are then paused and
+    /// their caches emptied, as for `load-weights`.
     LoadAdapter {
         /// The adapter's name, which requests use as their model. Clients that reach SGLang directly
         /// must use BASE_MODEL:NAME.

@@ -22,6 +22,12 @@ const REFUSED_RESET: &str = "an engine refuses a reset while it runs requests. P
 const ONLY_LOADED: &str = "this process is of version 0.6.0 or older, and has only loaded the weights. The \
     old weights' caches answer until `kvatlas pool reset --offloaded` has emptied them at paused engines";
 
+const UNFINISHED: &str = "no outcome is known. If `kvatlas pool` shows engines as asleep, repeat the command \
+    before you resume them";
+
+const LACKS_ROUTE: &str =
+    "an engine lacks the route for this command. vLLM needs VLLM_SERVER_DEV_MODE=1";
+
 /// The most characters of an engine's answer in the table.
 const ANSWER_CHARS: usize = 200;
 
@@ -39,7 +45,11 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
         Duration::from_secs(request.timeout_s.into()) * Administration::STEPS_MAX + MARGIN;
     let body = serde_json::to_string(&request)?;
 
-    let (status, text) = ask.http_within(timeout, "POST", &url, Some(body)).await?;
+    let answer = ask.http_within(timeout, "POST", &url, Some(body)).await;
+    let (status, text) = match request.action {
+        Action::LoadWeights { .. } | Action::LoadAdapter { .. } => answer.context(UNFINISHED)?,
+        _ => answer?,
+    };
     // A scorer of 0.1.0 (Raft 5) takes the request for a drain that lacks its endpoint.
     let is_older_scorer = status == 422 && text.contains("`endpoint`");
     if is_older_scorer || (status == 404 && !text.contains("engine")) {
@@ -88,7 +98,15 @@ fn notes<'a>(action: &Action, outcomes: &'a AdministrationOutcome) -> Vec<&'a st
         engine.body["success"] == false || engine.status == Some(400)
     };
 
+    let lacks_route = outcomes
+        .engines
+        .iter()
+        .any(|engine| engine.status == Some(404));
+
     match action {
+        Action::Pause | Action::Resume | Action::Reset | Action::ResetOffloaded if lacks_route => {
+            vec![LACKS_ROUTE]
+        }
         Action::Reset | Action::ResetOffloaded if outcomes.engines.iter().any(is_busy) => {
             vec![REFUSED_RESET]
         }

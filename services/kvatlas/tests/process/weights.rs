@@ -9,6 +9,7 @@ use crate::programs::{run, start, text};
 
 const PAUSE: &str = "/pause?mode=wait";
 const LOAD: &str = "/collective_rpc";
+const SGLANG_LOAD: &str = "/update_weights_from_disk";
 const RESET: &str = "/reset_prefix_cache?reset_external=true&reset_running_requests=true";
 const RESUME: &str = "/resume";
 const LOAD_ADAPTER: &str = "/v1/load_lora_adapter";
@@ -116,7 +117,7 @@ fn load_weights_resumes_only_the_engines_that_it_has_paused() {
 
     assert_eq!(steps(&running), [PAUSE, LOAD, RESET, RESUME]);
     assert_eq!(steps(&paused), [LOAD, RESET]);
-    assert_eq!(steps(&sglang), ["/update_weights_from_disk"]);
+    assert_eq!(steps(&sglang), [SGLANG_LOAD]);
 }
 
 #[test]
@@ -232,6 +233,52 @@ fn replacing_an_adapter_leaves_an_engine_paused_that_has_kept_the_old_one() {
         "{said}"
     );
     assert_eq!(steps(&engine), [PAUSE, UNLOAD_ADAPTER, LOAD_ADAPTER, RESET]);
+}
+
+#[test]
+fn load_weights_pauses_an_sglang_that_has_kept_the_old_weights_beside_new_ones() {
+    let (good, bad) = (engine("sglang", "no step"), engine("sglang", SGLANG_LOAD));
+    let gateway = gateway(&[&good, &bad]);
+
+    let (status, said) = pool(&gateway, "load-weights /new");
+    assert!(status == 1 && said.contains("remain paused"), "{said}");
+    assert_eq!(steps(&good), [SGLANG_LOAD]);
+    assert_eq!(steps(&bad)[..2], [SGLANG_LOAD, "/pause_generation"]);
+
+    let alone = format!("load-weights /typo --engine {}", bad.address);
+    assert_eq!(pool(&gateway, &alone).0, 1);
+    assert_eq!(steps(&bad), [SGLANG_LOAD]);
+}
+
+#[test]
+fn loading_is_refused_for_several_base_models_and_for_the_name_of_one() {
+    let (engine, other) = (plain_vllm(), plain_vllm());
+    let gateway = gateway(&[&engine, &other]);
+    other.route(
+        "/v1/models",
+        200,
+        r#"{"data": [{"id": "code", "owned_by": "vllm"}]}"#,
+    );
+    wait_for("the other model", || {
+        endpoints(&gateway)
+            .iter()
+            .any(|it| it["models"][0] == "code")
+            .then_some(())
+    });
+
+    for (command, reason) in [
+        ("load-weights /new", "Add --model NAME"),
+        ("load-adapter sql /v1", "Add --model NAME"),
+        ("load-adapter code /v1 --model q", "name of a base model"),
+        ("load-adapter sql\t /v1 --model q", "spaces at an end"),
+    ] {
+        let (status, said) = pool(&gateway, command);
+        assert!(status == 2 && said.contains(reason), "{command}: {said}");
+    }
+    assert!(steps(&engine).is_empty() && steps(&other).is_empty());
+
+    assert_eq!(pool(&gateway, "load-weights /new --model q").0, 0);
+    assert!(steps(&other).is_empty());
 }
 
 #[test]
