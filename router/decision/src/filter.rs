@@ -37,7 +37,7 @@ use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_at_peer, model_away, model_unlisted, no_endpoint};
 use crate::request::Requirements;
 
-pub use names::{engines_for_unread_name, unlisted_model};
+pub use names::{engines_for_unread_name, has_several_models, unlisted_model};
 pub use p2p_sources::EngineConversationTotals;
 pub(crate) use p2p_sources::{can_fetch, can_serve};
 pub(crate) use rules::keep_best;

@@ -57,7 +57,9 @@ pub use decide::{
 };
 pub use decider::Decider;
 pub use departed::DepartedEndpointRemover;
-pub use filter::{EngineConversationTotals, engines_for_unread_name, unlisted_model};
+pub use filter::{
+    EngineConversationTotals, engines_for_unread_name, has_several_models, unlisted_model,
+};
 pub use hash::{TenantHash, stable_hash};
 pub use lifecycle::{
     End, Prefill, RequestEvent, ResponseObserver, RoutingExplanation, can_transfer, needs_prefill,

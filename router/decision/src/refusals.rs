@@ -42,6 +42,15 @@ pub fn model_at_peer(model: &str, peer: &Engine) -> Refused {
     Refused::new(RefusedKind::UnknownModel, message)
 }
 
+pub(crate) fn adapter_replaced(model: &str) -> Refused {
+    let message = format!(
+        "the engines have started with other weights for the adapter `{}` than were last loaded: \
+         run `kvatlas pool load-adapter NAME PATH`, and give the engines' command line the same path",
+        truncated(model)
+    );
+    Refused::new(RefusedKind::NoEndpoint, message)
+}
+
 /// For a model of the configuration.
 pub(crate) fn model_unlisted(model: &str) -> Refused {
     let mut refused = model_away(model);

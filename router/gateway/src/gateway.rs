@@ -420,6 +420,7 @@ impl Gateway {
                 return Err(refused);
             }
         };
+        let client_key = head.headers.get(AUTHORIZATION).cloned();
         let has_listed = self.list_models_with_clients_key(&head.headers).await;
         let body = self.bodies.read(body).await?;
 
@@ -450,16 +451,35 @@ impl Gateway {
         let mut subset = self
             .subset(&mut request, allowed, location.engine())
             .await?;
-        if *route != Route::Administration {
-            subset = self.with_unread_name(&request, subset).await?;
-        }
         // With `gateway.administration`, clients rely on naming their model at a shared engine.
         let is_opened_by_key = *route == Route::Administration && !self.settings.administration;
         if is_opened_by_key && let Some(allowed) = allowed {
             subset = self.without_shared_engines(&subset, allowed)?;
         }
 
-        let (answer, mut routed) = self.send(&request, &subset, reach).await?;
+        let mut may_relist = request.may_list_models;
+        let (answer, mut routed) = loop {
+            let attempt = async {
+                if *route == Route::Administration {
+                    return self.send(&request, &subset, reach).await;
+                }
+                let subset = self.with_unread_name(&request, subset.clone()).await?;
+                self.send(&request, &subset, reach).await
+            };
+            let refused = match attempt.await {
+                Ok(answered) => break answered,
+                Err(refused) => refused,
+            };
+
+            // No poll refreshes a list that only a client's key opens.
+            let is_unknown = refused.kind == RefusedKind::UnknownModel;
+            if !(is_unknown && may_relist && client_key.is_some() && self.engines.lacks_key(false))
+            {
+                return Err(refused);
+            }
+            may_relist = false;
+            self.engines.relist(client_key.as_ref()).await;
+        };
         self.loop_guard.note_answer(&via, answer.response.status());
         location.check_answer(answer.response.status(), &mut routed)?;
         if let Some(allowed) = allowed {

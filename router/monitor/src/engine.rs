@@ -130,7 +130,7 @@ pub(crate) struct ObservedEngineProcess {
     earlier_run_seen_at: Option<Instant>,
     /// A connection was refused, and it is not known yet whether the process is another.
     pub(crate) was_refused: bool,
-    /// The engine has answered `GET /v1/models` with 401.
+    /// The engine has answered `GET /v1/models` with 401 or 403.
     pub(crate) wants_key: bool,
     /// The kept adapters that an operator has unloaded from this engine, while others have them.
     pub(crate) unloaded_adapters: Vec<Arc<AdapterCommandRecord>>,
@@ -344,7 +344,7 @@ impl Engine {
         self.process.lock().earlier_run_seen_at
     }
 
-    /// Whether this run of the engine has answered `GET /v1/models` with 401.
+    /// Whether this run of the engine has answered `GET /v1/models` with 401 or 403.
     pub fn wants_key(&self) -> bool {
         self.process.lock().wants_key
     }

@@ -3,6 +3,7 @@
 mod administration;
 mod findings;
 mod keys;
+mod pool_names;
 mod pool_snapshot;
 mod revision_findings;
 mod shared;
@@ -14,7 +15,6 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{Descriptions, EngineDescription, ModelList};
 use hashbrown::HashMap;
-use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use router_cost::COMPARED_WHOLE_MAX;
 use router_discovery::PoolView;
@@ -37,6 +37,8 @@ const AWAY_FOR: Duration = Duration::from_secs(10 * 60);
 const AWAY_MODELS_MAX: usize = 10_000;
 /// Room beyond that for base models, which flow control and autoscalers wait for.
 const AWAY_BASE_MODELS_RESERVE: usize = 1_000;
+/// Bounds the work for a name, which a client chooses.
+const BASE_COLONS_MAX: usize = 4;
 /// The most models whose engines are cached.
 const LISTINGS_MAX: usize = 256;
 
@@ -46,9 +48,6 @@ pub struct Engines {
     pub(crate) shared: Arc<SharedPoolState>,
     pub(crate) relist_queue: RelistQueue,
     snapshot: ArcSwap<PoolSnapshot>,
-    /// By the model's name. The lock is also held while the snapshot is replaced, so that only one
-    /// caller replaces it.
-    away: Mutex<HashMap<String, DepartedModel>>,
     same_models: ArcSwapOption<ModelList>,
     /// By the model's name.
     listings: Cache<String, EnginesWithModel>,
@@ -56,10 +55,28 @@ pub struct Engines {
 }
 
 /// A model of an engine that has left the pool or been drained.
-#[derive(Clone, Copy)]
-struct DepartedModel {
+pub(crate) struct DepartedModel {
     left_at: Instant,
     is_base: bool,
+    /// For a base model that has left this cluster: the list with its other names.
+    list: Option<Arc<ModelList>>,
+}
+
+impl SharedPoolState {
+    /// If an engine that listed the model has lately left or been drained: whether it is a base model.
+    fn departed(&self, model: &str) -> Option<bool> {
+        let away = self.away.lock();
+        let departed = away.get(model)?;
+        (departed.left_at.elapsed() < AWAY_FOR).then_some(departed.is_base)
+    }
+
+    fn departed_lists(&self) -> Vec<Arc<ModelList>> {
+        let away = self.away.lock();
+        let recent = away
+            .values()
+            .filter(|model| model.left_at.elapsed() < AWAY_FOR);
+        recent.filter_map(|model| model.list.clone()).collect()
+    }
 }
 
 /// The engines that listed a model in one generation.
@@ -98,7 +115,6 @@ impl Engines {
             shared: Arc::new(SharedPoolState::new(settings)),
             relist_queue: RelistQueue::default(),
             snapshot: ArcSwap::default(),
-            away: Mutex::default(),
             same_models: ArcSwapOption::empty(),
             listings: Cache::new(LISTINGS_MAX),
             descriptions: watch::Sender::default(),
@@ -123,7 +139,7 @@ impl Engines {
 
     /// Replaces the snapshot by one for the newest view.
     fn follow_view(&self) -> Arc<PoolSnapshot> {
-        let mut away = self.away.lock();
+        let mut away = self.shared.away.lock();
         let before = self.snapshot.load_full();
         let view = Arc::clone(&self.pool.borrow());
         if Arc::ptr_eq(&before.view, &view) {
@@ -148,6 +164,7 @@ impl Engines {
         self.shared.is_large.store(is_large, Relaxed);
         self.same_models.store(None);
         self.snapshot.store(Arc::clone(&snapshot));
+        self.shared.pool_names.follow(&snapshot);
         self.shared.description_changed();
         snapshot
     }
@@ -166,23 +183,26 @@ impl Engines {
     /// If the last engine that listed the model has lately left or been drained: whether it is a base
     /// model. An adapter that an operator has unloaded is not expected back.
     pub fn away(&self, model: &str) -> Option<bool> {
-        let away = *self.away.lock().get(model)?;
-        let is_unloaded = !away.is_base && self.shared.kept_adapters.borrow().is_unloaded(model);
-        if is_unloaded || away.left_at.elapsed() >= AWAY_FOR {
-            return None;
-        }
+        let is_served = |name: &str| {
+            let snapshot = self.snapshot.load();
+            let mut engines = snapshot.engines.iter();
+            engines.any(|engine| engine.lists(name) == Some(true))
+        };
+        let is_base_away =
+            |base: &str| self.shared.departed(base) == Some(true) && !is_served(base);
 
-        let snapshot = self.snapshot.load();
-        let is_served = snapshot
-            .engines
-            .iter()
-            .any(|engine| engine.lists(model) == Some(true));
-        (!is_served).then_some(away.is_base)
+        let is_base = match self.shared.departed(model) {
+            Some(is_base) => is_base,
+            None if possible_bases(model).any(is_base_away) => false,
+            None => return None,
+        };
+        let is_unloaded = !is_base && self.shared.kept_adapters.borrow().is_unloaded(model);
+        (!is_unloaded && !is_served(model)).then_some(is_base)
     }
 
     /// The base models that may be [`away`](Self::away).
     pub fn base_models_away(&self) -> Vec<String> {
-        let away = self.away.lock();
+        let away = self.shared.away.lock();
         let base_models = away.iter().filter(|(_, model)| model.is_base);
         base_models.map(|(name, _)| name.clone()).collect()
     }
@@ -302,6 +322,12 @@ impl Engines {
     }
 }
 
+/// What may be the base model in `BASE:ADAPTER`. Both parts may have colons.
+fn possible_bases(name: &str) -> impl Iterator<Item = &str> {
+    let colons = name.match_indices(':').take(BASE_COLONS_MAX + 1);
+    colons.map(|(position, _)| &name[..position])
+}
+
 fn note_models_away(away: &mut HashMap<String, DepartedModel>, engine: &Engine) {
     let Some(models) = engine.models() else {
         return;
@@ -314,6 +340,7 @@ fn note_models_away(away: &mut HashMap<String, DepartedModel>, engine: &Engine) 
             let entry = DepartedModel {
                 left_at: Instant::now(),
                 is_base,
+                list: (is_base && engine.peer.is_none()).then(|| Arc::clone(&models)),
             };
             away.insert(model.id.clone(), entry);
         }

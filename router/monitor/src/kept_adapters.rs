@@ -52,7 +52,7 @@ pub(crate) struct KeptAdapters {
     entries: BTreeMap<(String, String), KeptAdapter>,
     /// Counts the changes at this picker.
     changes: u64,
-    last_unload_at: Option<Instant>,
+    last_change_at: Option<Instant>,
 }
 
 struct KeptAdapter {
@@ -91,9 +91,9 @@ impl Engines {
         loop {
             sleep(WATCH_INTERVAL).await;
 
-            // An unload overrules the engines' lists for a while, and cached sets of engines must follow.
-            let last_unload_at = table.borrow().last_unload_at;
-            if last_unload_at.is_some_and(|at| at.elapsed() < 2 * LIST_AGE_MAX) {
+            // A command overrules the engines' lists for a while, and cached sets of engines must follow.
+            let last_change_at = table.borrow().last_change_at;
+            if last_change_at.is_some_and(|at| at.elapsed() < 2 * LIST_AGE_MAX) {
                 self.shared.next_generation();
             }
 
@@ -102,13 +102,19 @@ impl Engines {
                 continue;
             }
 
-            let snapshot = self.current();
-            let is_open = |kept: &KeptAdapter| !kept.is_confirmed && kept.record.path.is_some();
-            let unconfirmed = table.borrow().changed_since(&mut 0, is_open);
-            for record in unconfirmed {
-                if snapshot.all().any(|engine| record.is_listed_by(engine)) {
-                    table.send_if_modified(|table| table.merge(Arc::unwrap_or_clone(record), true));
-                }
+            self.confirm_adapters();
+        }
+    }
+
+    /// Lets the loads of other pickers count that an engine lists.
+    pub fn confirm_adapters(&self) {
+        let table = &self.shared.kept_adapters;
+        let snapshot = self.current();
+        let is_open = |kept: &KeptAdapter| !kept.is_confirmed && kept.record.path.is_some();
+        let unconfirmed = table.borrow().changed_since(&mut 0, is_open);
+        for record in unconfirmed {
+            if snapshot.all().any(|engine| record.is_listed_by(engine)) {
+                table.send_if_modified(|table| table.merge(Arc::unwrap_or_clone(record), true));
             }
         }
     }
@@ -127,6 +133,16 @@ impl KeptAdapters {
             kept.record.base_model == base_model
                 && kept.record.path.is_none()
                 && (!is_listed || Instant::now() < kept.newer_than_lists_until)
+        })
+    }
+
+    /// Just after a load, the engines' lists may still have the path before it.
+    pub(crate) fn has_other_path(&self, base_model: &str, name: &str, path: &str) -> bool {
+        self.entries_of(name).any(|kept| {
+            kept.is_confirmed
+                && kept.record.base_model == base_model
+                && kept.record.path.as_ref().is_some_and(|own| own != path)
+                && Instant::now() >= kept.newer_than_lists_until
         })
     }
 
@@ -156,9 +172,7 @@ impl KeptAdapters {
         }
 
         self.changes += 1;
-        if record.path.is_none() {
-            self.last_unload_at = Some(Instant::now());
-        }
+        self.last_change_at = Some(Instant::now());
         let age = Duration::from_millis(unix_time_ms().saturating_sub(record.version));
         let kept = KeptAdapter {
             record: Arc::new(record),

@@ -49,9 +49,16 @@ impl Engine {
     /// By the engine's last list, even while it [awaits another](Self::awaits_list).
     pub fn resolve_name<'n>(&self, model: &'n str) -> NameAtEngine<'n> {
         let models = self.models.load();
-        let is_gateway = self.peer().is_some() || self.is_gateway();
-        let Some(models) = models.as_ref().filter(|_| !model.is_empty() && !is_gateway) else {
+        if model.is_empty() || self.peer().is_some() || self.is_gateway() {
             return NameAtEngine::Unchanged;
+        }
+        let Some(models) = models.as_ref() else {
+            let is_foreign = self.cannot_list() && !self.checks_names() && self.pool_knows(model);
+            return if is_foreign {
+                NameAtEngine::Foreign
+            } else {
+                NameAtEngine::Unchanged
+            };
         };
 
         let listed = models.find(model);
@@ -62,6 +69,9 @@ impl Engine {
         });
 
         match (self.kind().unwrap_or_default(), adapter) {
+            (_, Some(name)) if name == model && self.pool_has_base_model(model) => {
+                NameAtEngine::Foreign
+            }
             (EngineKind::Sglang, Some(name)) => NameAtEngine::SglangAdapter {
                 name,
                 is_listed: true,
@@ -104,6 +114,25 @@ impl Engine {
         base_models.any(|base| table.is_unloaded_from(&base.id, adapter, is_listed))
     }
 
+    /// Whether the engine has started with other weights for this adapter than an operator has loaded for its
+    /// base model. Weights that it got later are an operator's trial.
+    pub fn has_replaced_adapter(&self, model: &str) -> bool {
+        let models = self.models.load();
+        let Some(models) = models.as_ref().filter(|_| self.peer().is_none()) else {
+            return false;
+        };
+        let Some(adapter) = models.find(model).filter(|listed| listed.parent.is_some()) else {
+            return false;
+        };
+
+        let is_replaced = adapter.root.as_ref().is_some_and(|path| {
+            let table = self.shared.kept_adapters.borrow();
+            let mut base_models = models.base_models();
+            base_models.any(|base| table.has_other_path(&base.id, &adapter.id, path))
+        });
+        is_replaced && self.has_started_with(adapter)
+    }
+
     /// Whether a name that the engine has not listed may be an adapter that it has loaded since.
     pub fn may_have_new_adapters(&self) -> bool {
         self.may_resolve_adapters() || self.has_lora_enabled()
@@ -126,6 +155,9 @@ impl Engine {
             (base == SGLANG_DEFAULT_MODEL || self.is_alias(base)).then_some(adapter)
         };
         let name = models.adapter_in(model).or_else(behind_other_name);
+        if name.is_none() && self.pool_knows_base_model_in(model) {
+            return NameAtEngine::Foreign;
+        }
         let name = name.unwrap_or(model);
 
         // SGLang strips the adapter's name, and takes an empty one for its base model.

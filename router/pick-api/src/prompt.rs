@@ -8,7 +8,8 @@ use bytes::Bytes;
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
-    ClientOrigin, KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed, stable_hash,
+    ClientOrigin, KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed,
+    has_several_models, stable_hash,
 };
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, PoolSnapshot};
@@ -240,8 +241,13 @@ fn set_model(body: &[u8], model: &str) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&members)
 }
 
-/// The model that engines use for a request that names none.
+/// The model that engines use for a request that names none. If they have several, the decision refuses it.
 fn first_model(snapshot: &PoolSnapshot, subset: &Subset) -> Option<String> {
-    let mut engines = allowed(&snapshot.engines, subset).into_iter();
+    let engines = Vec::from_iter(allowed(&snapshot.engines, subset));
+    if has_several_models(&engines, matches!(subset, Subset::Whole)) {
+        return None;
+    }
+
+    let mut engines = engines.into_iter();
     engines.find_map(|engine| Some(engine.models()?.base_models().next()?.id.clone()))
 }

@@ -478,6 +478,22 @@ async fn model_comes_from_the_field_then_the_body_then_the_engine() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn pick_without_a_model_is_refused_in_a_pool_with_several() {
+    let world = World::new(&ENGINES[..2], |_| {}).await;
+    for (engine, model) in world.engines.current().engines.iter().zip(["chat", "code"]) {
+        list(engine, model, "vllm");
+    }
+
+    let request = v1::PickRequest {
+        input: Some(Input::Text("a".to_owned())),
+        ..Default::default()
+    };
+    let failure = world.picks.pick(request, WRITER).await.err().unwrap();
+
+    assert_eq!(failure.kind, FailureKind::InvalidArgument);
+}
+
 fn list(engine: &router_monitor::Engine, model: &str, owner: &str) {
     let list = format!(r#"{{"data": [{{"id": "{model}", "owned_by": "{owner}"}}]}}"#);
     engine.listed(ModelList::read(list.as_bytes()).unwrap());

@@ -20,7 +20,7 @@ pub(super) fn check(
     let model = &requirements.model;
     let has_model = |engine: &&Arc<Engine>| engine.has_model(model) == Some(true);
     if requirements.means_default_model() && !engines.iter().any(has_model) {
-        check_one_base_model(engines, model)?;
+        check_one_base_model(engines, requirements)?;
     }
     if permitted.len() == engines.len() || permitted.iter().any(|engine| !lacks(engine, model)) {
         return Ok(());
@@ -73,19 +73,31 @@ fn is_awaited(engine: &Engine) -> bool {
     !engine.is_worker() && (engine.awaits_list() || engine.awaits_served_name())
 }
 
-/// Chance must not choose among several models.
-fn check_one_base_model(engines: &[&Arc<Engine>], model: &str) -> Result<(), Refused> {
+/// Whether a request without a name could mean several base models. The whole pool also has the models whose
+/// engines are away.
+#[must_use]
+pub fn has_several_models(engines: &[&Arc<Engine>], is_whole_pool: bool) -> bool {
     let own_engines = || engines.iter().filter(|engine| engine.peer().is_none());
     let Some(first) = own_engines().find(|engine| engine.models().is_some()) else {
-        return Ok(());
+        return false;
     };
 
-    let is_name_of_first = |name: &str| first.lists(name) == Some(true) || first.is_alias(name);
-    let has_other_model = |engine: &&Arc<Engine>| {
-        let models = engine.models();
-        models.is_some_and(|list| !list.base_models().any(|base| is_name_of_first(&base.id)))
-    };
-    if !own_engines().any(has_other_model) || own_engines().all(|engine| engine.checks_names()) {
+    let mut lists = own_engines().filter_map(|engine| engine.models());
+    lists.any(|list| first.has_other_model_than(&list))
+        || (is_whole_pool && first.pool_has_other_model())
+}
+
+/// Chance must not choose among several models.
+fn check_one_base_model(
+    engines: &[&Arc<Engine>],
+    requirements: &Requirements,
+) -> Result<(), Refused> {
+    let model = &requirements.model;
+    let own_engines = || engines.iter().filter(|engine| engine.peer().is_none());
+
+    // These engines refuse `default` themselves, but not a missing name.
+    let is_checked = !model.is_empty() && own_engines().all(|engine| engine.checks_names());
+    if is_checked || !has_several_models(engines, !requirements.has_subset()) {
         return Ok(());
     }
 

@@ -10,7 +10,7 @@ use router_monitor::{Engine, NameAtEngine, SGLANG_DEFAULT_MODEL};
 use router_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
 
 use super::{ParsedRequest, RouteRequest, computes_nothing};
-use crate::refusals::{list_awaited, unknown_model};
+use crate::refusals::{adapter_replaced, list_awaited, unknown_model};
 
 /// The routes on which SGLang 1.0.2 takes the adapter from the model's name, as the ends of their paths.
 const NAME_PATHS: [&str; 8] = [
@@ -74,6 +74,8 @@ pub(crate) enum NameObstacle {
     /// Another model would answer.
     Foreign,
     Unloaded,
+    /// The engine has older weights of the adapter.
+    Replaced,
     AdapterIgnoredOnRoute,
     FixedBody,
 }
@@ -132,6 +134,12 @@ impl EngineNaming {
         let relies_on_list = meaning != NameAtEngine::Unchanged || !engine.checks_names();
         if !model.is_empty() && relies_on_list && engine.awaits_list() {
             return Some(NameObstacle::ListAwaited);
+        }
+
+        if meaning != NameAtEngine::Foreign
+            && engine.has_replaced_adapter(adapter_in(meaning, model))
+        {
+            return Some(NameObstacle::Replaced);
         }
 
         let is_listed = match meaning {
@@ -240,6 +248,7 @@ impl NameObstacle {
         let message = match self {
             Self::Foreign | Self::Unloaded => return unknown_model(model),
             Self::ListAwaited => return list_awaited(model, engine),
+            Self::Replaced => return adapter_replaced(model),
             Self::AdapterIgnoredOnRoute => format!(
                 "on this route, SGLang would answer with the base model instead of the adapter \
                  `{shown}`: use /v1/chat/completions or /v1/completions"
@@ -250,6 +259,14 @@ impl NameObstacle {
             ),
         };
         Refused::new(RefusedKind::UnusableModel, message)
+    }
+}
+
+/// The name under which the engine would list the request's adapter.
+fn adapter_in<'n>(meaning: NameAtEngine<'n>, model: &'n str) -> &'n str {
+    match meaning {
+        NameAtEngine::PlainAdapter(name) | NameAtEngine::SglangAdapter { name, .. } => name,
+        _ => model,
     }
 }
 

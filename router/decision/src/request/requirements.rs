@@ -104,9 +104,13 @@ impl Requirements {
         self.engine_naming.means_default(&self.model)
     }
 
+    pub(crate) fn has_subset(&self) -> bool {
+        self.subset != AddressSet::default()
+    }
+
     /// `None` if the request is not limited to a subset of the engines.
     pub(crate) fn without_subset(&self) -> Option<Self> {
-        (self.subset != AddressSet::default()).then(|| Self {
+        self.has_subset().then(|| Self {
             subset: AddressSet::default(),
             ..self.clone()
         })

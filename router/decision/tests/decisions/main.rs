@@ -19,6 +19,7 @@ mod outcomes;
 mod pathless;
 mod paths;
 mod pool;
+mod pool_names;
 mod pools;
 mod prefill;
 mod ranks;

@@ -193,3 +193,57 @@ async fn a_retry_passes_over_engines_that_have_just_been_full() {
     assert!(refused <= 6, "{refused}");
     assert_eq!(states(&gateway), [EngineState::Up; 7]);
 }
+
+#[tokio::test]
+async fn keyed_engine_is_asked_for_its_models_again_before_a_name_is_refused() {
+    static LISTS_NEW_NAME: AtomicUsize = AtomicUsize::new(0);
+    async fn keyed(mut asked: ReceivedRequest) {
+        let has_key = asked.head.contains("Bearer secret");
+        let status = if has_key { 200 } else { 403 };
+        let name = ["old", "new"][LISTS_NEW_NAME.load(Ordering::SeqCst)];
+        let models = format!(r#"{{"data":[{{"id":"{name}","owned_by":"llamacpp"}}]}}"#);
+        asked.answer(status, "connection: close\r\n", &models).await;
+    }
+
+    let engine = TestEngine::start("", keyed).await;
+    let gateway = TestGateway::without_scorer(&[engine.address]).await;
+    let ask = async |key: &str, model: &str| {
+        let body = format!(r#"{{"model":"{model}"}}"#);
+        gateway.ask("POST /v1/chat/completions", key, &body).await
+    };
+    let key = "authorization: Bearer secret\r\n";
+
+    let without_key = ask("", "old").await;
+    assert!(without_key.contains("key_file"), "{without_key}");
+    assert!(ask(key, "old").await.starts_with("HTTP/1.1 200"));
+
+    LISTS_NEW_NAME.store(1, Ordering::SeqCst);
+    assert!(ask(key, "new").await.starts_with("HTTP/1.1 200"));
+    assert!(ask(key, "old").await.starts_with("HTTP/1.1 404"));
+}
+
+#[tokio::test]
+async fn engine_without_a_list_gets_only_names_that_no_other_engine_lists() {
+    async fn unlisting(mut asked: ReceivedRequest) {
+        let status = if asked.head.starts_with("GET /v1/models") {
+            405
+        } else {
+            200
+        };
+        asked.answer(status, "connection: close\r\n", "other").await;
+    }
+
+    let other = TestEngine::start("", unlisting).await;
+    let q = TestEngine::start("q", good).await;
+    let gateway = TestGateway::without_scorer(&[other.address, q.address]).await;
+
+    for number in 0..20 {
+        let body = format!(r#"{{"model":"q","prompt":"{number}"}}"#);
+        let answer = gateway.ask("POST /v1/completions", "", &body).await;
+        assert!(answer.ends_with("good"), "{answer}");
+    }
+    let answer = gateway
+        .ask("POST /v1/completions", "", r#"{"model":"u"}"#)
+        .await;
+    assert!(answer.ends_with("other"), "{answer}");
+}

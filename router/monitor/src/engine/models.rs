@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use common_engine::{EngineKind, ModelList};
+use common_engine::{EngineKind, ModelList, ServedModel};
 use tokio::time::Instant;
 
 use super::{Engine, ObservedEngineProcess};
@@ -20,6 +20,8 @@ const NAME_AWAITED_FOR: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct ListedModels {
     /// As the engine wrote it.
     list: Option<Arc<ModelList>>,
+    /// The first `list` of this run of the engine.
+    first_list: Option<Arc<ModelList>>,
     /// The process that wrote `list` has ended, and the next one may have another model.
     is_outdated: bool,
     /// Of the last query that brought no list.
@@ -79,6 +81,9 @@ impl Engine {
         }
 
         let listed = &mut process.listed;
+        if listed.first_list.is_none() || listed.is_outdated {
+            listed.first_list.clone_from(&listed.list);
+        }
         if !listed.has_reported_name && listed.name_awaited_since.is_none() {
             listed.name_awaited_since = Some(Instant::now());
             self.shared.next_generation();
@@ -117,6 +122,17 @@ impl Engine {
             }
             Some(ListOutcome::NoRoute) => false,
         }
+    }
+
+    /// Whether the engine answers, but has no route that lists its models.
+    pub(crate) fn cannot_list(&self) -> bool {
+        self.process.lock().listed.outcome == Some(ListOutcome::NoRoute)
+    }
+
+    pub(crate) fn has_started_with(&self, adapter: &ServedModel) -> bool {
+        let first_list = self.process.lock().listed.first_list.clone();
+        let first = first_list.as_ref().and_then(|list| list.find(&adapter.id));
+        first.is_some_and(|first| first.root == adapter.root)
     }
 
     /// Whether the engine has just joined or restarted, and would list its models if it were asked.

@@ -211,7 +211,9 @@ fn refused_key(engine: &Engine) -> Option<Finding> {
         level: Level::Error,
         kind: FindingKind::EngineKeyRefused,
         subject: "the engines' API key".to_owned(),
-        seen: format!("{name} answers /v1/models with 401, although KVAtlas is set up with a key"),
+        seen: format!(
+            "{name} answers /v1/models with 401 or 403, although KVAtlas is set up with a key"
+        ),
         expected: "the key that the engine accepts".to_owned(),
         fix: "write that key into the file that gateway.engine_key or epp.scrape.key_file names. \
                  KVAtlas reads the file again by itself"

@@ -6,9 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use hashbrown::HashMap;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::DepartedModel;
+use super::pool_names::PoolNamesCache;
 use crate::MonitorSettings;
 use crate::clusters::LoopEvidence;
 use crate::health::PoolHealthBaseline;
@@ -47,6 +51,10 @@ pub(crate) struct SharedPoolState {
     /// proxy has one.
     pub(crate) reaches_engines: AtomicBool,
     pub(crate) aliases: ArcSwap<ModelAliases>,
+    /// By the model's name. The lock is also held while the snapshot is replaced, so that only one
+    /// caller replaces it.
+    pub(super) away: Mutex<HashMap<String, DepartedModel>>,
+    pub(super) pool_names: PoolNamesCache,
     pub(crate) on_demand: OnDemandAdapters,
     pub(crate) kept_adapters: watch::Sender<KeptAdapters>,
     pub(crate) paths: PathHealth,

@@ -188,8 +188,8 @@ impl Engine {
         // Without an own key, a success may be for a client's key.
         if status == StatusCode::OK && self.shared.settings.has_key() {
             self.process.lock().wants_key = false;
-        } else if status == StatusCode::UNAUTHORIZED {
-            self.note_key_wanted();
+        } else if is_denied(status) {
+            self.note_key_wanted(status);
         }
 
         match ModelList::read(&answer.body).filter(|_| status == StatusCode::OK) {
@@ -202,7 +202,7 @@ impl Engine {
         Some(status)
     }
 
-    fn note_key_wanted(&self) {
+    fn note_key_wanted(&self, status: StatusCode) {
         let was_known = std::mem::replace(&mut self.process.lock().wants_key, true);
         if was_known {
             return;
@@ -211,8 +211,9 @@ impl Engine {
         self.shared.key_was_wanted.store(true, Relaxed);
         tracing::warn!(
             engine = %self.id.address,
-            "GET /v1/models got 401: put the engine's API key into the file of \
-             gateway.engine_key or epp.scrape.key_file"
+            "GET /v1/models got {}: put the engine's API key into the file of \
+             gateway.engine_key or epp.scrape.key_file",
+            status.as_u16()
         );
     }
 
