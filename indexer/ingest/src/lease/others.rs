@@ -215,7 +215,7 @@ fn is_heard_within(lease: &Lease, limit: Duration, time: Timestamp) -> bool {
 }
 
 impl OtherLease {
-    /// That lease says only that older ingestors run, and what they have once written. It is never
+    /// That lease says only what programs without leases have written. It is never
     /// ended, because their idle engines would be missing from the next one.
     fn is_of_older_ingestors(&self) -> bool {
         self.lease.term.ingestor == IngestorId::OLDER

@@ -22,7 +22,7 @@ use crate::{Endpoint, Publisher, RouteRecorded, Timestamp};
 pub struct IngestorId(pub u64);
 
 impl IngestorId {
-    /// All ingestors of 0.1.0 (Raft 4) and before, which know no leases. A node holds this lease for them.
+    /// The programs that append through the `Store` API, and renew no lease. A node holds this lease for them.
     /// It can confirm the publishers that other leases name, and asks nothing of the rest.
     pub const OLDER: Self = Self(0);
 

@@ -78,7 +78,7 @@ impl Checks<'_> {
         engines.retain(|engine| !engine.mixes_adapters());
         let tiers = self.tiers.of(&engines).await;
         let mixing = names_with(&engines, &tiers, |tiers| {
-            tiers.is_some_and(|it| it.mixes_adapters)
+            tiers.is_some_and(|tiers| tiers.mixes_adapters)
         });
         self.refuse_for(&mixing, |names| {
             format!(
@@ -105,7 +105,7 @@ impl Checks<'_> {
             return Ok(());
         }
 
-        let is_shared = |tiers: Option<OffloadTiers>| tiers.is_some_and(|it| it.shares_reset);
+        let is_shared = |tiers: Option<OffloadTiers>| tiers.is_some_and(|tiers| tiers.shares_reset);
         let erasing = names_with(&reset, &self.tiers.of(&reset).await, is_shared);
         if erasing.is_empty() {
             return Ok(());
@@ -211,7 +211,7 @@ impl Checks<'_> {
 
         let tiers = self.tiers.of(outdated).await;
         let keeping = names_with(outdated, &tiers, |tiers| {
-            tiers.is_some_and(|it| it.outlasts_reset)
+            tiers.is_some_and(|tiers| tiers.outlasts_reset)
         });
         self.refuse_for(&keeping, |names| {
             format!(

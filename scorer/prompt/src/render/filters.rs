@@ -95,7 +95,7 @@ fn trim(value: &Value, chars: Option<&str>, named: Kwargs) -> Result<Value, Erro
 /// `default(default_value='', boolean=False)`.
 fn default(value: &Value, args: Rest<Value>, named: Kwargs) -> Result<Value, Error> {
     let other = value_argument(args.first(), &named, "default_value")?.unwrap_or_else(|| "".into());
-    let falsy = value_argument(args.get(1), &named, "boolean")?.is_some_and(|it| it.is_true());
+    let falsy = value_argument(args.get(1), &named, "boolean")?.is_some_and(|flag| flag.is_true());
     named.assert_all_used()?;
 
     Ok(if value.is_undefined() || (falsy && !value.is_true()) {

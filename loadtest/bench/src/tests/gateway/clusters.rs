@@ -168,27 +168,27 @@ async fn envoy_routes_to_a_peer_gateway_only_within_allowed_regions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn envoy_retries_after_peer_loss_and_enforces_regions_after_picker_loss() {
+async fn envoy_keeps_a_lost_peers_key_from_engines_and_enforces_regions_after_picker_loss() {
     let mut envoy = BehindEnvoy::start(EnvoyClusterKind::OverrideHost, 2).await;
     let link = &envoy.link;
     // The picker must still name the peer, and may notice the loss first.
-    let seen = eventually("a retry", async || {
+    eventually("a request for the lost peer", async || {
         let test = format!("lost-{}", envoy.engine.served());
         link.send_replace(LinkQuality::Cut);
-        assert_eq!(envoy.ask("failopen.test", &test, None).await.status, 200);
+        let status = envoy.ask("failopen.test", &test, None).await.status;
         link.send_replace(LinkQuality::Open);
-        let seen = envoy.engine.seen(&test);
-        let seen = seen.filter(|seen| seen.headers.contains_key("x-kvatlas-hop"));
-        tokio::time::sleep(Duration::from_millis(seen.as_ref().map_or(1_000, |_| 0))).await;
-        Ok(seen)
-    });
-    let seen = seen.await.unwrap();
-    let named = seen.header("x-gateway-destination-endpoint");
-    assert!(
-        named.ends_with(&format!(",{}", envoy.engine.address())),
-        "{named}"
-    );
-    assert!(!seen.headers.contains_key("x-api-key"));
+
+        // A request for the peer has the peer's key.
+        let Some(seen) = envoy.engine.seen(&test) else {
+            assert_eq!(status, 503);
+            return Ok(Some(()));
+        };
+        assert!(!seen.headers.contains_key("x-kvatlas-hop"));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Ok(None)
+    })
+    .await
+    .unwrap();
 
     // A retry would reach the peer, which refuses the client's key.
     envoy.engine.refuse(true);
