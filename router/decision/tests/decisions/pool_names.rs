@@ -64,9 +64,11 @@ async fn another_engines_base_model_is_no_adapter_at_sglang() {
 
 #[tokio::test]
 async fn request_without_a_name_is_refused_by_vllms_of_two_models() {
-    let picker = chat_and_code("vllm", "sql");
+    for chats_adapter in ["sql", "code"] {
+        let picker = chat_and_code("vllm", chats_adapter);
 
-    assert_eq!(refusal(&picker, "").await, Some(RefusedKind::UnusableModel));
+        assert_eq!(refusal(&picker, "").await, Some(RefusedKind::UnusableModel));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -150,6 +150,8 @@ impl Engine {
     }
 
     fn is_own_name(&self, name: &str) -> bool {
-        self.lists(name) == Some(true) || self.is_alias(name)
+        let models = self.models();
+        let listed = models.as_ref().and_then(|models| models.find(name));
+        listed.is_some_and(|listed| listed.parent.is_none()) || self.is_alias(name)
     }
 }
