@@ -147,14 +147,14 @@ mod tests {
 
     #[test]
     fn only_a_reset_of_a_busy_engine_is_advised_to_pause_first() {
-        for (status, body, is_advised) in [
-            (200, json!({"success": false}), true),
-            (400, json!("Flush cache failed."), true),
-            (404, json!({"detail": "Not Found"}), false),
-            (200, json!({"success": true}), false),
+        for (status, body, advice) in [
+            (200, json!({"success": false}), Some(REFUSED_RESET)),
+            (400, json!("Flush cache failed."), Some(REFUSED_RESET)),
+            (404, json!({"detail": "Not Found"}), Some(LACKS_ROUTE)),
+            (200, json!({"success": true}), None),
         ] {
             for action in [Action::Reset, Action::ResetOffloaded] {
-                let expected = Vec::from_iter(is_advised.then_some(REFUSED_RESET));
+                let expected = Vec::from_iter(advice);
                 assert_eq!(notes(&action, &outcome(status, &body)), expected);
             }
         }
