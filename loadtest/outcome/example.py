@@ -35,10 +35,12 @@ class ThroughExample:
         loop = asyncio.get_running_loop()
         choice, scores = await loop.run_in_executor(self._threads, self._pick, chat)
         address, _, rank = choice.engine.partition("#")
+        usage = None
         try:
             response = await send_over_http(self._session, address, chat, {RANK_HEADER: rank} if rank else {})
+            usage = response.usage
         finally:
-            await loop.run_in_executor(self._threads, self._scheduler.finish, choice)
+            await loop.run_in_executor(self._threads, self._scheduler.finish, choice, usage)
 
         if scores:
             predicted = {(one.address, one.rank): one.reusable_tokens for one in scores.endpoints}

@@ -8,17 +8,20 @@ rank by itself, as in `10.0.0.1:8000#1`. docs/guides/integrations/index-service.
 
 from __future__ import annotations
 
+import json
 import logging
 import random
 import sys
 import threading
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any, NamedTuple
 
 import kvatlas
 
 TIMEOUT_SECONDS = 0.5
+REMEMBERED_TURNS = 100_000
 
 
 class Match(NamedTuple):
@@ -29,6 +32,7 @@ class Match(NamedTuple):
 class Choice(NamedTuple):
     engine: str
     keys: list[str]
+    report: kvatlas.RouteReport | None = None
 
 
 class Rule:
@@ -87,6 +91,21 @@ def route_keys(scores: kvatlas.Scores) -> tuple[list[str], int]:
     return scores.route_keys[0]["keys"], scores.route_keys[0]["block_size"]
 
 
+def turns_of(prompt: dict[str, Any]) -> dict[int, int]:
+    """A hash and the length of a chat up to each message, from its first question on. Other prompts have none."""
+    turns: dict[int, int] = {}
+    with suppress(LookupError, TypeError, ValueError, RecursionError):
+        body = prompt.get("chat") or prompt["messages"]
+        body = json.loads(bytes(body)) if isinstance(body, (bytes, bytearray, memoryview)) else body
+        key = length = 0
+        for message in body["messages"] if "messages" in body else body:
+            text = repr(message)
+            key, length = hash((key, text)), length + len(text)
+            if turns or message["role"] == "user":
+                turns[key] = length
+    return turns
+
+
 class Scheduler:
     """Threads may share it. `options` are those of `kvatlas.Client`. Assign the ready engines to `engines`."""
 
@@ -94,29 +113,66 @@ class Scheduler:
         self.scorer = kvatlas.Client(url, **{"timeout": TIMEOUT_SECONDS, **options})
         self.engines = engines
         self.rule = Rule()
+        self.lock = threading.Lock()
+        self.last_engines: OrderedDict[int, str] = OrderedDict()
 
     def pick(self, **prompt: Any) -> Choice:
         """Takes the prompt as `Client.score` does: `chat=body`, or `model` with `text` or `tokens`."""
         # A result repeats a candidate that is a URL, however the index names that engine.
-        names = {engine if "://" in engine else f"http://{engine}": engine for engine in self.engines}
-        if not names:
+        urls = {engine: engine if "://" in engine else f"http://{engine}" for engine in self.engines}
+        if not urls:
             raise LookupError("no engine is ready")
 
-        matches = dict.fromkeys(names.values(), Match())
+        turns = turns_of(prompt)
+        matches = dict.fromkeys(urls, Match())
         try:
-            scores = self.scorer.score(candidates=list(names), include_route_keys=True, **prompt)
+            scores = self.scorer.score(candidates=[*urls.values()], estimates=True, include_route_keys=True, **prompt)
         except kvatlas.Error as error:
-            logging.warning("choosing by load alone: %s", error)
-            return self.rule.choose(matches, 0, [], 1)
+            logging.warning("choosing by load and each chat's last engine: %s", error)
+            return self.choose(matches, turns, None)
 
+        engines = {url: engine for engine, url in urls.items()}
         for result in scores.endpoints:
-            if engine := names.get(result.candidate or ""):
-                matches[engine] = max(matches[engine], Match(result.weighted_tokens, result.matched_tokens))
-        return self.rule.choose(matches, scores.prompt_tokens or 0, *route_keys(scores))
+            if engine := engines.get(result.candidate or ""):
+                match = Match(result.weighted_tokens, max(result.matched_tokens, result.estimated_tokens))
+                matches[engine] = max(matches[engine], match)
 
-    def finish(self, choice: Choice) -> None:
-        """Call it once for each choice, when the response has ended or failed."""
+        choice = self.choose(matches, turns, scores)
+        return choice._replace(report=self.scorer.report_route(scores, urls[choice.engine]))
+
+    def choose(self, matches: dict[str, Match], turns: dict[int, int], scores: kvatlas.Scores | None) -> Choice:
+        prompt_tokens = max(scores.prompt_tokens or 0, scores.estimated_prompt_tokens) if scores else 0
+        keys, block_size = route_keys(scores) if scores else ([], 1)
+
+        with self.lock:
+            # An estimate lacks the routes that are still on their way, such as those of a burst.
+            if not scores or scores.state != "live" or scores.estimated_prompt_tokens:
+                self.add_last_engine(matches, turns, prompt_tokens)
+            choice = self.rule.choose(matches, prompt_tokens, keys, block_size)
+            self.remember(turns, choice.engine)
+        return choice
+
+    def add_last_engine(self, matches: dict[str, Match], turns: dict[int, int], prompt_tokens: int) -> None:
+        """Counts the chat's latest known turn as a match at its engine. Without tokens, its characters count."""
+        key = next((key for key in reversed(turns) if key in self.last_engines), None)
+        if key is not None and (engine := self.last_engines[key]) in matches:
+            tokens = prompt_tokens * turns[key] // max(turns.values()) if prompt_tokens else turns[key]
+            matches[engine] = max(matches[engine], Match(tokens, tokens))
+
+    def remember(self, turns: dict[int, int], engine: str) -> None:
+        for key in turns:
+            self.last_engines[key] = engine
+            self.last_engines.move_to_end(key)
+        while len(self.last_engines) > REMEMBERED_TURNS:
+            self.last_engines.popitem(last=False)
+
+    def finish(self, choice: Choice, usage: Any = None, status: int = 200) -> None:
+        """Call it once for each choice, when the response has ended or failed. Without a response, `status` is 0."""
         self.rule.finish(choice)
+        if choice.report and status == 200:
+            choice.report.done(usage)
+        elif choice.report:
+            choice.report.failed(status)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,8 @@ from ._asynchronous import AsyncClient
 from ._client import Client
 from ._errors import Error
 from ._picks import Pick, PickedEndpoint, Picks
-from ._types import Endpoint, EndpointScore, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores
+from ._reports import RouteReport
+from ._types import Endpoint, EndpointScore, NoTokens, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores
 
 __all__ = [
     "AsyncClient",
@@ -25,6 +26,7 @@ __all__ = [
     "Endpoint",
     "EndpointScore",
     "Error",
+    "NoTokens",
     "PeerEngines",
     "PeerStanding",
     "Pick",
@@ -33,6 +35,7 @@ __all__ = [
     "Picks",
     "Request",
     "Route",
+    "RouteReport",
     "Scores",
 ]
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from ._client import DEFAULT_URL, Client
 from ._errors import Error, invalid
 from ._picks import Pick, Picks
+from ._reports import RouteReport
 from ._types import Endpoint, PickRequest, Request, Route, Scores
 
 if TYPE_CHECKING:
@@ -47,6 +48,10 @@ class AsyncClient:
 
     async def score(self, model: str = "", *, timeout: float | None = None, **request: Unpack[Request]) -> Scores:
         return await self._run(partial(self._client.score, model, **request), timeout)
+
+    def report_route(self, scores: Scores, endpoint: str, *, prefill: str | None = None) -> RouteReport:
+        """Does not wait, so it needs no `await`."""
+        return self._client.report_route(scores, endpoint, prefill=prefill)
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Picking[Pick]:
         """For `async with`, or `await`."""

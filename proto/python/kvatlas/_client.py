@@ -14,14 +14,27 @@ from urllib.parse import urlencode
 
 from ._affinity import ScorerOrder
 from ._encoding import PICK_OBJECTS, SCORE_OBJECTS, encode
-from ._errors import Error, invalid
+from ._errors import invalid
+from ._multimodal import WHOLE_BODY_BYTES_MAX, with_shortened_items
 from ._names import NamedServers
-from ._picks import Pick, Picks, Reporter
+from ._picks import Pick, Picks
+from ._raw_body import FIELDS
+from ._reports import PICK_REPORTS, ROUTE_REPORTS, ReportApi, Reporter, RouteReport
 from ._servers import REQUEST_BYTES, Server, refusal, with_failover
 from ._throttle import with_backoff
 from ._token import Token
-from ._types import Endpoint, EndpointScore, PeerEngines, PeerStanding, PickRequest, Request, Route, Scores, known
-from ._weights import weighted_tokens
+from ._types import (
+    Endpoint,
+    EndpointScore,
+    NoTokens,
+    PeerEngines,
+    PeerStanding,
+    PickRequest,
+    Request,
+    Route,
+    Scores,
+    known,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -61,33 +74,42 @@ class Client:
         if not self._names:
             raise invalid("url", f"{url!r} has no address; expected http://HOST:8090")
 
-        self._reporters: dict[Server, Reporter] = {}
+        self._reporters: dict[tuple[Server, ReportApi], Reporter] = {}
         self._departed_reporters: list[weakref.ref[Reporter]] = []
         self._scorers = ScorerOrder()
         self._timeout = timeout
 
     def score(self, model: str = "", *, timeout: float | None = None, **request: Unpack[Request]) -> Scores:
         """Who holds how much of the prompt. `model` may be left out if the prompt is a body that names it."""
+        deadline = self._deadline(timeout)
+
+        # A scorer of version 0.6.0 ignores the query, but would refuse a field.
+        estimates = request.pop("estimates", False)
+        path = "/v1/score?estimates=true" if estimates else "/v1/score"
+
+        body = encode({"model": model, **request}, objects=SCORE_OBJECTS)
+        if estimates and len(body) > WHOLE_BODY_BYTES_MAX and any(request.get(name) is not None for name in FIELDS):
+            body = with_shortened_items(body)
 
         def ask(server: Server, deadline: float) -> Scores:
-            packs = server.takes_packed_tokens
-            body = encode({"model": model, **request}, pack_tokens=packs, objects=SCORE_OBJECTS)
-            try:
-                scores = server.call("/v1/score", body, deadline, _scores)
-            except Error as error:
-                if not packs or "unknown field `token_ids_le`" not in str(error):
-                    raise
-                server.takes_packed_tokens = False
-                return ask(server, deadline)
-
+            scores = server.call(path, body, deadline, partial(_scores, scorer=server.name))
             self._scorers.answered(server, scores)
             return scores
 
         def ask_in_turn() -> Scores:
             return with_failover(self._scorers.of(self._resolve(deadline), request), deadline, ask)
 
-        deadline = self._deadline(timeout)
         return with_backoff(ask_in_turn, deadline)
+
+    def report_route(self, scores: Scores, endpoint: str, *, prefill: str | None = None) -> RouteReport:
+        """Reports that the prompt of `scores` goes to this candidate. Call it at once; it does not wait.
+
+        For a retry at another endpoint, call it again and end only the last result.
+        Nothing is sent if `scores` has no ticket.
+        """
+        # The scorer that has answered gets the conversation's next turn, and may have a store of its own.
+        server = min(self._servers, key=lambda server: server.name != scores.scorer)
+        return RouteReport(scores.ticket, endpoint, prefill, self._reporter(server, ROUTE_REPORTS))
 
     def pick(self, model: str = "", *, timeout: float | None = None, **request: Unpack[PickRequest]) -> Pick:
         """Where the request shall go. Text and tokens without `model` get the engines' model; a body names its own."""
@@ -149,7 +171,7 @@ class Client:
         with_failover(self._scorers.of_route(self._resolve(deadline), keys), deadline, record)
 
     def flush(self) -> None:
-        """Waits until the reports of picks have been sent."""
+        """Waits until all reports have been sent."""
         departed = [reporter for each in self._departed_reporters if (reporter := each())]
         for reporter in [*self._reporters.values(), *departed]:
             reporter.flush()
@@ -174,17 +196,18 @@ class Client:
             name.refresh(deadline)
         return self._servers
 
-    def _reporter(self, server: Server) -> Reporter:
-        if reporter := self._reporters.get(server):
+    def _reporter(self, server: Server, api: ReportApi = PICK_REPORTS) -> Reporter:
+        if reporter := self._reporters.get((server, api)):
             return reporter
 
-        # The reporter of a server that has left its name lives as long as its picks and reports.
+        # The reporter of a server that has left its name lives as long as its requests and reports.
         self._departed_reporters = [each for each in self._departed_reporters if each()]
-        for departed in set(self._reporters) - set(self._servers):
-            if reporter := self._reporters.pop(departed, None):
+        servers = self._servers
+        for key in list(self._reporters):
+            if key[0] not in servers and (reporter := self._reporters.pop(key, None)):
                 self._departed_reporters.append(weakref.ref(reporter))
 
-        return self._reporters.setdefault(server, Reporter(server, self._timeout))
+        return self._reporters.setdefault((server, api), Reporter(server, api, self._timeout))
 
     def _deadline(self, timeout: float | None) -> float:
         seconds = self._timeout if timeout is None else timeout
@@ -211,16 +234,11 @@ class Client:
         return server.call("/v1/pick/batch", body, deadline, read)
 
 
-def _scores(answer: Any) -> Scores:
-    rows = {name: [_endpoint_score(each, answer) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
+def _scores(answer: Any, scorer: str = "") -> Scores:
+    rows = {name: [known(EndpointScore, each) for each in answer.get(name, ())] for name in ("endpoints", "peers")}
     peer_states = [_peer_standing(each) for each in answer.get("peer_states", ())]
-    return known(Scores, {**answer, **rows, "peer_states": peer_states})
-
-
-def _endpoint_score(values: Mapping[str, Any], answer: Mapping[str, Any]) -> EndpointScore:
-    if "weighted_tokens" not in values:
-        values = {**values, "weighted_tokens": weighted_tokens(values, answer)}
-    return known(EndpointScore, values)
+    no_tokens = known(NoTokens, answer["no_tokens"]) if answer.get("no_tokens") else None
+    return known(Scores, {**answer, **rows, "peer_states": peer_states, "no_tokens": no_tokens, "scorer": scorer})
 
 
 def _peer_standing(values: Mapping[str, Any]) -> PeerStanding:

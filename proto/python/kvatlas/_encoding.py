@@ -20,8 +20,8 @@ _DURATIONS = ("ttl", "lifetime")
 _TOKENS = "expected one sequence, array or tensor of integers from 0 to 4294967295"
 
 
-def encode(request: Mapping[str, Any], *, pack_tokens: bool = True, objects: Sequence[str] | None = None) -> bytes:
-    """Leaves out `None`. Packed token ids are `token_ids_le`, which older scorers do not know.
+def encode(request: Mapping[str, Any], *, objects: Sequence[str] | None = None) -> bytes:
+    """Leaves out `None`. Token IDs are packed as `token_ids_le`.
 
     A body in bytes could add fields, as `{},"limit":1,"weights":{}` does. It is parsed to rule that out, unless
     `objects` names all fields of the route that take an object and are no prompt. Those are then all sent, and
@@ -41,10 +41,10 @@ def encode(request: Mapping[str, Any], *, pack_tokens: bool = True, objects: Seq
             if name in fields:
                 fields[f"{name}_ms"] = math.ceil(float(fields.pop(name)) * 1000)
         packed = _little_endian(fields["tokens"]) if "tokens" in fields else b""
-        if packed and pack_tokens:
+        if packed:
             del fields["tokens"]
         elif "tokens" in fields:
-            fields["tokens"] = struct.unpack(f"<{len(packed) // 4}I", packed)
+            fields["tokens"] = []
         # Half a surrogate pair becomes the escape that JSON has for it.
         body = _JSON.encode(fields).encode(errors="backslashreplace")
     except Error:
@@ -53,7 +53,7 @@ def encode(request: Mapping[str, Any], *, pack_tokens: bool = True, objects: Seq
         raise invalid(None, f"the request cannot be sent: {error}") from error
     for name, content in raw.items():
         body = _with_last_member(body, name, content)
-    if not (packed and pack_tokens):
+    if not packed:
         return body
     # Base64 needs no escaping, which would take longer than all else.
     rest = b"," + body[1:] if fields or raw else b"}"

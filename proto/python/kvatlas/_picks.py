@@ -2,73 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-import os
-import time
-from collections import deque
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from ._encoding import encode
-from ._errors import Error, invalid
-from ._servers import Server
+from ._errors import invalid
+from ._reports import OpenRequest, Reporter
 from ._types import known
-
-_REPORTS_PER_CALL = 16384
-
-
-class Reporter:
-    """Sends reports to the server that gave the tickets, in bulk and from a thread of its own.
-
-    A report that is lost costs little, because the ticket expires.
-    """
-
-    _pid: int
-    _is_scheduled: bool
-
-    def __init__(self, server: Server, timeout: float) -> None:
-        self._server, self._timeout = server, timeout
-        self._reset()
-
-    def add(self, report: Mapping[str, Any]) -> None:
-        encoded = encode(report)
-        if self._pid != os.getpid():
-            self._reset()
-        self._queue.append(encoded)
-        self._is_used = True
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            try:
-                self._thread.submit(self._send)
-            except RuntimeError:  # The interpreter is ending, and starts no thread.
-                self._send()
-
-    def flush(self) -> None:
-        if self._pid == os.getpid() and self._is_used:
-            with suppress(RuntimeError):
-                self._thread.submit(self._send).result()
-
-    def _reset(self) -> None:
-        """A forked process has neither the thread nor the duty to send its parent's reports."""
-        self._queue: deque[bytes] = deque(maxlen=_REPORTS_PER_CALL)
-        self._thread = ThreadPoolExecutor(1, "kvatlas-reports")
-        self._is_used = self._is_scheduled = False
-        self._pid = os.getpid()
-
-    def _send(self) -> None:
-        self._is_scheduled = False
-        reports = [self._queue.popleft() for _ in range(len(self._queue))]
-        if not reports:
-            return
-        body = b'{"reports":[%b]}' % b",".join(reports)
-        try:
-            self._server.call("/v1/pick/report", body, time.monotonic() + self._timeout, dict)
-        except Error as error:
-            level = logging.DEBUG if error.retryable else logging.WARNING
-            logging.getLogger("kvatlas").log(level, "%d reports are lost: %s", len(reports), error)
 
 
 @dataclass(frozen=True)
@@ -80,11 +20,8 @@ class PickedEndpoint:
     rank: int | None = None
 
 
-class Pick:
-    """Where a request goes. It counts as load there until `done`, `failed` or `cancel`; the first of them counts.
-
-    Leaving a `with` block calls `done`, or `cancel` after an exception. No method waits for the network.
-    """
+class Pick(OpenRequest):
+    """Where a request goes. It counts as load there until it ends."""
 
     def __init__(self, answer: Mapping[str, Any], reporter: Reporter) -> None:
         self.endpoints = [known(PickedEndpoint, each) for each in answer["endpoints"]]  # The choice, then fallbacks.
@@ -100,7 +37,6 @@ class Pick:
         self.request_id: str = answer["request_id"]  # For `kvatlas why`.
         self.ticket: str = answer["ticket"]
         self._reporter = reporter
-        self._has_ended = False
 
     @property
     def endpoint(self) -> PickedEndpoint:
@@ -144,36 +80,13 @@ class Pick:
 
     def first_token(self) -> None:
         """The engine has computed the prompt. Repeating the call extends the `ttl`."""
-        self._report("first_token")
-
-    def done(self, usage: Any = None) -> None:
-        """`usage` is that of a chat or completion, as a mapping or an object. It is compared with the prediction."""
-        counts = {name: _field(usage, name) for name in ("prompt_tokens", "completion_tokens")}
-        counts["cached_tokens"] = _field(_field(usage, "prompt_tokens_details"), "cached_tokens")
-        # One wrong report would fail all that are sent with it.
-        self._report("done", **{name: n for name, n in counts.items() if type(n) is int and 0 <= n < 1 << 32})
-
-    def failed(self, status: int | None = None) -> None:
-        """The engine answered with this HTTP status, or not at all."""
-        self._report("failed", status=status if isinstance(status, int) and 400 <= status < 600 else None)
-
-    def cancel(self) -> None:
-        """The request was not sent, or its client has left."""
-        self._report("cancelled")
-
-    def __enter__(self) -> Pick:
-        return self
-
-    def __exit__(self, exception: object, *_: object) -> None:
-        self._report("done" if exception is None else "cancelled")
+        if not self._has_ended:
+            self._report("first_token")
 
     def __repr__(self) -> str:
         return f"Pick({self.endpoint}, reason={self.reason!r}, request_id={self.request_id!r})"
 
     def _report(self, event: str, **details: Any) -> None:
-        if self._has_ended:
-            return
-        self._has_ended = event != "first_token"
         fallback = None if self.endpoint is self.endpoints[0] else self.endpoint.address
         self._reporter.add({"ticket": self.ticket, "event": event, "endpoint": fallback, **details})
 
@@ -191,7 +104,3 @@ class Picks(list[Pick]):
     def __exit__(self, exception: object, *_: object) -> None:
         for pick in self:
             pick.__exit__(exception)
-
-
-def _field(value: Any, name: str) -> Any:
-    return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)

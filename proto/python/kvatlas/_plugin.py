@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 from ._asynchronous import AsyncClient
 from ._client import DEFAULT_URL
 from ._errors import Error
-from ._picks import Picks, _field
+from ._picks import Picks
 from ._raw_body import FIELDS
+from ._reports import _field
 from ._types import PickRequest
 
 _PAUSE_SECONDS = 5

@@ -8,7 +8,7 @@ from typing import Any
 
 from ray.serve._private import constants
 
-from ._picks import _field
+from ._reports import _field
 from ._types import PickRequest
 
 _ANTHROPIC_FIELDS = ("system", "stop_sequences", "output_config")

@@ -91,7 +91,6 @@ class Server:
         self.addresses = addresses
         self.demoted_until = 0.0
         self.throttle = Throttle()
-        self.takes_packed_tokens = True
         self._idle = IdleConnections()
         self._late = LateConnections()
         self._pid = os.getpid()

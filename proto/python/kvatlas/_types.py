@@ -38,6 +38,7 @@ class Request(Prompt, total=False):
     """What `score` takes beside the model. A candidate is `[cluster/]ip[:port][#rank]`."""
 
     keys: Mapping[str, Any]  # In place of a prompt: `values`, `form`, `block_size`, `prompt_tokens`.
+    estimates: bool  # Where KV events cannot tell, also count the routes of `report_route`.
     lora: str | None
     items: Sequence[Mapping[str, Any]]  # `identifier`, `offset`, `length`; with `tokens` only.
     weights: Mapping[str, float]  # 0 to 1 for `gpu`, `cpu`, `disk`, `remote`.
@@ -96,6 +97,8 @@ class EndpointScore:
     trust_reason: str | None = None  # Why it is `suspect` or `partial`, such as `upper_bound`.
     candidate: str | None = None  # Its entry in `candidates`, if that is a URL or a name.
     weighted_tokens: int = 0  # The number to schedule by. It allows for tiers, hybrid models and trust.
+    estimated_tokens: int = 0  # With `estimates`: the prefix that schedulers have sent here. 0 where events tell all.
+    estimated_blocks: int = 0  # The number of the prompt's hashes that `estimated_tokens` stand for.
 
 
 @dataclass(frozen=True)
@@ -113,7 +116,17 @@ class PeerStanding:
     state: str  # "starting", "live", "lost", or "unheard" if all its engines are.
     age_ms: int  # Since its sample of block keys was last read.
     has_model: bool  # Its engines have stored blocks of the model.
-    engines: PeerEngines | None = None  # Unknown before its first sample, and at version 0.3.0.
+    engines: PeerEngines | None = None  # Unknown before its first sample.
+
+
+@dataclass(frozen=True)
+class NoTokens:
+    """Why the scorer could not tokenize a prompt."""
+
+    code: int  # A status code of gRPC.
+    message: str = ""
+    field: str | None = None
+    loading: bool = False  # The tokenizer is being loaded.
 
 
 @dataclass(frozen=True)
@@ -137,6 +150,10 @@ class Scores:
     peers: list[EndpointScore] = field(default_factory=list)  # Other clusters, estimated.
     renderings: list[dict[str, Any]] = field(default_factory=list)  # With several kinds of engines.
     peer_states: list[PeerStanding] = field(default_factory=list)  # Every other cluster, also without a match.
+    estimated_prompt_tokens: int = 0  # With `estimates`: the whole prompt's length. 0 if events tell all.
+    no_tokens: NoTokens | None = None  # With `estimates`: the whole answer is an estimate.
+    ticket: str = field(default="", repr=False)  # With `estimates`. Empty from a scorer of version 0.6.0.
+    scorer: str = field(default="", compare=False)  # The address that has answered.
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """60 conversations of 6 turns by 16 users. Four engines have room for two fifths of their tokens."""
 
+import base64
 import json
 import random
 import re
@@ -29,6 +30,11 @@ def text(tokens: int, seed: object) -> str:
 
 def chat(seed: object) -> dict[str, Any]:
     return {"model": MODEL, "max_tokens": 4, "messages": [{"role": "user", "content": text(400, seed)}]}
+
+
+def picture(seed: object, size: int = 30_000) -> dict[str, Any]:
+    data = base64.b64encode(random.Random(str(seed)).randbytes(size)).decode()
+    return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}}
 
 
 def talk(name: str, send: Callable[[dict[str, Any]], Any], half_way: Callable[[], None] = lambda: None) -> float:

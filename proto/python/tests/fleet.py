@@ -140,6 +140,18 @@ class Atlas:
         wait_for("the end of all requests in flight", lambda: not self.load(), 30)
 
 
+def start_index(test: unittest.TestCase, engines: Sequence[str]) -> str:
+    """The URL of `kvatlas standalone`."""
+    http = free_address()
+    command = [KVATLAS, "standalone", "--http", http, "--grpc", "127.0.0.1:0", "--bind", "tcp://127.0.0.1:0"]
+    command += ["--model", f"{MODEL}={model_with_tools()}"]
+    command += [word for engine in engines for word in ("--endpoint", engine)]
+    start(test, command, env={"KVATLAS__TELEMETRY__LOG_LEVEL": "error"})
+
+    wait_for("the tokenizer", lambda: call(f"http://{http}/v1/score", {"model": MODEL, "text": "Hi"}))
+    return f"http://{http}"
+
+
 def code_block(guide: str, beginning: str) -> str:
     """The block of code in an integration guide that has this beginning."""
     page = REPOSITORY / "docs/guides/integrations" / guide

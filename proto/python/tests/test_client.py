@@ -216,12 +216,6 @@ class Misbehaviour(unittest.TestCase):
         self.assertIn("200", str(self.failure(http(b"200 OK", ANSWER)[:-9])))
         self.assertIn("8090", str(self.failure(b"\0\0\x12\x04 no HTTP\r\n\r\n")))
 
-    def test_an_older_scorer_gets_token_ids_as_a_list(self):
-        refusal = b'{"code":"invalid_argument","error":"unknown field `token_ids_le`"}'
-        good = http(b"200 OK", ANSWER)
-        with server([http(b"400 Bad Request", refusal), good]) as url, kvatlas.Client(url) as client:
-            self.assertEqual(client.score("m", tokens=[1]).revision, 1)
-
     def test_an_address_that_has_failed_is_asked_last(self):
         good = http(b"200 OK", ANSWER)
         stopping = http(b"503 Service Unavailable", b'{"code":"unavailable","error":"stopping"}')

@@ -15,7 +15,7 @@ from unittest import mock
 
 import kvatlas
 from kvatlas import _names
-from kvatlas._picks import Reporter
+from kvatlas._reports import Reporter
 from kvatlas._servers import Server
 
 ANSWER = {"endpoints": [], "revision": 1, "age_ms": 0, "state": "live"}
