@@ -1,7 +1,7 @@
 package kvatlas
 
 import (
-	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -9,8 +9,10 @@ import (
 
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/balancer/base"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/status"
 )
 
 const balancerName = "kvatlas_round_robin"
@@ -99,14 +101,17 @@ func (b pickerBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
 	}
 
 	picker := &roundRobin{pool: b.pool}
-	for server := range info.ReadySCs {
+	var addresses []string
+	for server, about := range info.ReadySCs {
 		picker.ready = append(picker.ready, server)
+		addresses = append(addresses, about.Address.Addr)
 	}
+	picker.affinity = newAffinity(addresses)
 	picker.calls.Store(rand.Uint64())
 	return picker
 }
 
-// roundRobin sends a retry to a server that the call has not tried.
+// roundRobin keeps a conversation at one scorer, and sends a retry to a server that the call has not tried.
 //
 // gRPC's own round robin gives a retry whichever server is next. Among concurrent calls, all five
 // attempts of a call can then reach the one scorer that refuses.
@@ -114,6 +119,8 @@ type roundRobin struct {
 	pool  *serverPool
 	ready []balancer.SubConn
 	calls atomic.Uint64
+	// It has the servers in the order of `ready`.
+	affinity *affinity
 }
 
 func (r *roundRobin) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
@@ -126,15 +133,33 @@ func (r *roundRobin) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	call.mu.Lock()
 	defer call.mu.Unlock()
 
-	// Servers end each connection after a minute, and five refusals can be faster than a new handshake.
-	// This error makes gRPC pick again when a server's state changes.
-	if r.pool.has(connectivity.Connecting) && !slices.ContainsFunc(r.ready, call.hasNotTried) {
-		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
+	if !slices.ContainsFunc(r.ready, call.hasNotTried) {
+		// Servers end each connection after a minute, and five refusals can be faster than a new handshake.
+		// This error makes gRPC pick again when a server's state changes.
+		if r.pool.has(connectivity.Connecting) {
+			return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
+		}
+		if call.refusal != nil {
+			return balancer.PickResult{}, errAllRefuse
+		}
 	}
 
-	server := r.choose(call.tried)
+	var server balancer.SubConn
+	if conversation := r.conversationOf(call); conversation != 0 {
+		server = r.ready[r.affinity.choose(conversation)]
+	} else {
+		server = r.choose(call.tried)
+	}
 	call.tried = append(call.tried, server)
-	return balancer.PickResult{SubConn: server}, nil
+	return balancer.PickResult{SubConn: server, Done: call.noteResult}, nil
+}
+
+// Only a first attempt among several scorers reads the body.
+func (r *roundRobin) conversationOf(call *attempts) uint32 {
+	if len(call.tried) > 0 || len(r.ready) == 1 {
+		return 0
+	}
+	return Conversation(call.query)
 }
 
 // Retries do not advance the rotation, or every new call could begin at the server that refuses.
@@ -151,18 +176,46 @@ func (r *roundRobin) choose(tried []balancer.SubConn) balancer.SubConn {
 	return others[rand.IntN(len(others))]
 }
 
-// attempts lists the servers that one call has tried, oldest first.
+// A status from the balancer ends the retries. The caller gets the last refusal in its place.
+var errAllRefuse = status.Error(codes.Unavailable, "all scorers have refused the call")
+
+// attempts is the state of one call.
 type attempts struct {
-	mu    sync.Mutex
+	// Nil for other calls than Score.
+	query *ScoreRequest
+
+	mu sync.Mutex
+	// Oldest first.
 	tried []balancer.SubConn
+	// The last attempt's error, if the same scorer would repeat it.
+	refusal error
 }
 
 func (a *attempts) hasNotTried(server balancer.SubConn) bool {
 	return !slices.Contains(a.tried, server)
 }
 
-type attemptsKey struct{}
+// Another scorer may have the tokenizer that this one lacks. But asking the same one again would only make
+// an engine whose tokens came too late tokenize again. A scorer that is still loading names a time to wait.
+func (a *attempts) noteResult(result balancer.DoneInfo) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 
-func withAttempts(ctx context.Context) context.Context {
-	return context.WithValue(ctx, attemptsKey{}, &attempts{})
+	a.refusal = nil
+	if status.Code(result.Err) == codes.FailedPrecondition && pushbackOf(result.Trailer) == 0 {
+		a.refusal = result.Err
+	}
 }
+
+// explain returns the error for the caller.
+func (a *attempts) explain(err error) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	if errors.Is(err, errAllRefuse) {
+		return a.refusal
+	}
+	return err
+}
+
+type attemptsKey struct{}

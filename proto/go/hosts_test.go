@@ -36,7 +36,7 @@ func TestTargetReachesEveryListedServer(t *testing.T) {
 	conn := dialTarget(t, target)
 
 	eventually(t, func() error {
-		if err := callMock(conn, ""); err != nil || !first.wasCalled.Load() || !second.wasCalled.Load() {
+		if err := callMock(conn, ""); err != nil || first.calls.Load() == 0 || second.calls.Load() == 0 {
 			return errors.Join(errors.New("a server was not called"), err)
 		}
 		return nil

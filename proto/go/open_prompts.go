@@ -20,13 +20,13 @@ type openBlock struct {
 	key    uint64
 }
 
-// Tokens returns by how many tokens the engine's open requests continue its match.
+// Tokens returns by how many tokens the engine's open requests continue its match, or its estimate if that is longer.
 func (o *OpenPrompts) Tokens(engine string, result *EndpointScore, keys *RouteKeys) uint32 {
 	o.mutex.RLock()
 	defer o.mutex.RUnlock()
 
 	var tokens uint32
-	for _, key := range unmatchedKeys(result, keys) {
+	for _, key := range keysAfter(max(result.GetMatchedTokens(), result.GetEstimatedTokens()), keys) {
 		if o.blocks[openBlock{engine, key}] == 0 {
 			break
 		}
@@ -38,7 +38,7 @@ func (o *OpenPrompts) Tokens(engine string, result *EndpointScore, keys *RouteKe
 // Add notes that the prompt goes to the engine. Call remove when the response has ended or failed.
 // Further calls of remove do nothing.
 func (o *OpenPrompts) Add(engine string, result *EndpointScore, keys *RouteKeys) (remove func()) {
-	added := unmatchedKeys(result, keys)
+	added := keysAfter(result.GetMatchedTokens(), keys)
 	o.count(engine, added, 1)
 	return sync.OnceFunc(func() { o.count(engine, added, -1) })
 }
@@ -65,7 +65,7 @@ func (o *OpenPrompts) count(engine string, keys []uint64, change int) {
 	}
 }
 
-func unmatchedKeys(result *EndpointScore, keys *RouteKeys) []uint64 {
-	matchedBlocks := int(result.GetMatchedTokens() / max(1, keys.GetBlockSize()))
-	return keys.GetKeys()[min(matchedBlocks, len(keys.GetKeys())):]
+func keysAfter(tokens uint32, keys *RouteKeys) []uint64 {
+	blocks := int(tokens / max(1, keys.GetBlockSize()))
+	return keys.GetKeys()[min(blocks, len(keys.GetKeys())):]
 }

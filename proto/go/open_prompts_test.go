@@ -12,6 +12,7 @@ func TestOpenPromptsContinueTheMatchOfTheirEngineUpToTheFirstOtherBlock(t *testi
 		"after the match":        {open.Tokens("a", oneBlock, asked), 32},
 		"after an evicted block": {open.Tokens("a", nil, asked), 0},
 		"after the last key":     {open.Tokens("a", &EndpointScore{MatchedTokens: 160}, asked), 0},
+		"after an estimate":      {open.Tokens("a", &EndpointScore{EstimatedTokens: 40}, asked), 16},
 		"at another engine":      {open.Tokens("b", oneBlock, asked), 0},
 		"without keys":           {open.Tokens("a", oneBlock, nil), 0},
 	} {

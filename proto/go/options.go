@@ -64,10 +64,11 @@ type Config struct {
 // [Target] writes that form. gRPC's schemes "dns" and "ipv4" work too, but "dns" can take two minutes
 // to find a server at a new address.
 //
-// The connection balances calls round-robin over the healthy servers. It retries Score and Record
-// at another scorer if one is down, overloaded or without its tokenizer, and the calls of
-// [PickerClient] if a picker is unavailable. A server that freezes or loses its host gets no more
-// calls after 15 s. Until then its share of the calls times out. Streams are not retried.
+// The connection sends each [Conversation] to one healthy scorer, which caches its tokens, and balances
+// other calls round-robin. It retries Score and Record at another scorer if one is down, overloaded
+// or without its tokenizer. It retries Report and the calls of [PickerClient] if a server is unavailable.
+// A server that freezes or loses its host gets no more calls after 15 s. Until then its share of the
+// calls times out. Streams are not retried.
 //
 // The connection fills in the WeightedTokens that scorers up to version 0.4.0 do not send.
 //
@@ -125,8 +126,10 @@ func (c Config) intercept(
 		defer cancel()
 	}
 
-	if err := invoke(withAttempts(ctx), method, request, response, conn, options...); err != nil {
-		return err
+	call := &attempts{}
+	call.query, _ = request.(*ScoreRequest)
+	if err := invoke(context.WithValue(ctx, attemptsKey{}, call), method, request, response, conn, options...); err != nil {
+		return call.explain(err)
 	}
 	fillInWeightedTokens(response)
 	return nil

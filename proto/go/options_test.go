@@ -81,25 +81,48 @@ func TestBalancerAvoidsServerThatIsNotServing(t *testing.T) {
 	checkError(t, callMock(conn, ""), "NOT_SERVING")
 }
 
-func TestRetriesOfLongPromptReachOnlyWillingScorerOfFive(t *testing.T) {
+// dialMocks returns when each scorer has had a call.
+func dialMocks(t *testing.T, count int) ([]*mockScorer, *grpc.ClientConn) {
 	var mocks []*mockScorer
 	var addresses []string
-	for i := range 5 {
+	for i := range count {
 		mocks = append(mocks, startMock(t))
 		addresses = append(addresses, mocks[i].address)
 	}
 	conn := dial(t, Config{Insecure: true, TokenFile: newFile(t, testToken)}, addresses...)
 	for _, mock := range mocks {
 		eventually(t, func() error {
-			if err := callMock(conn, ""); err != nil || mock.wasCalled.Load() {
+			if err := callMock(conn, ""); err != nil || mock.calls.Load() > 0 {
 				return err
 			}
 			return errors.New("round robin leaves a scorer out")
 		})
 	}
+	return mocks, conn
+}
 
+func TestFailedPreconditionIsTriedOnceAtEachScorer(t *testing.T) {
+	for _, count := range []int{1, 2} {
+		mocks, conn := dialMocks(t, count)
+		for _, mock := range mocks {
+			mock.refuse(codes.FailedPrecondition)
+			mock.calls.Store(0)
+		}
+
+		checkError(t, callMock(conn, "a prompt"), "FailedPrecondition desc = refused")
+
+		for _, mock := range mocks {
+			if calls := mock.calls.Load(); calls != 1 {
+				t.Errorf("got %d calls at one of %d scorers, want 1", calls, count)
+			}
+		}
+	}
+}
+
+func TestRetriesOfLongPromptReachOnlyWillingScorerOfFive(t *testing.T) {
+	mocks, conn := dialMocks(t, 5)
 	for _, mock := range mocks[1:] {
-		mock.refuses.Store(true)
+		mock.refuse(codes.ResourceExhausted)
 	}
 
 	for range 10 {
@@ -113,7 +136,7 @@ func TestRetryWaitsForConnectingScorerUntilItIsReadyOrFails(t *testing.T) {
 		codes.ResourceExhausted: func(slow net.Listener) { slow.Close() },
 	} {
 		refusing, slow := startMock(t), listen(t)
-		refusing.refuses.Store(true)
+		refusing.refuse(codes.ResourceExhausted)
 		conn := dial(t, Config{Insecure: true, Timeout: patience}, refusing.address, slow.Addr().String())
 
 		result := make(chan error)
@@ -138,16 +161,16 @@ func TestCallReachesRestartedScorerWhenTheOtherStops(t *testing.T) {
 			conn := dialWithLongBackoff(t, other.address, address)
 
 			// A retry waits for a scorer that is connecting, so that attempt has failed once this call ends.
-			other.refuses.Store(true)
-			checkError(t, callMock(conn, ""), "overloaded")
-			other.refuses.Store(false)
+			other.refuse(codes.ResourceExhausted)
+			checkError(t, callMock(conn, ""), "refused")
+			other.refuse(codes.OK)
 
 			listener, err := net.Listen("tcp", address)
 			check(t, err)
 			restarted := serveMock(t, listener)
 			stop(other)
 
-			for !restarted.wasCalled.Load() {
+			for restarted.calls.Load() == 0 {
 				check(t, callMock(conn, ""))
 			}
 		})
@@ -179,12 +202,14 @@ func dialWithLongBackoff(t *testing.T, addresses ...string) *grpc.ClientConn {
 
 type mockScorer struct {
 	UnimplementedScorerServer
-	address   string
-	server    *grpc.Server
-	health    *health.Server
-	refuses   atomic.Bool
-	wasCalled atomic.Bool
+	address string
+	server  *grpc.Server
+	health  *health.Server
+	refusal atomic.Uint32
+	calls   atomic.Int32
 }
+
+func (m *mockScorer) refuse(code codes.Code) { m.refusal.Store(uint32(code)) }
 
 func listen(t *testing.T) net.Listener {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -208,9 +233,9 @@ func serveMock(t *testing.T, listener net.Listener) *mockScorer {
 }
 
 func (m *mockScorer) Score(context.Context, *ScoreRequest) (*ScoreResponse, error) {
-	m.wasCalled.Store(true)
-	if m.refuses.Load() {
-		return nil, status.Error(codes.ResourceExhausted, "overloaded")
+	m.calls.Add(1)
+	if code := codes.Code(m.refusal.Load()); code != codes.OK {
+		return nil, status.Error(code, "refused")
 	}
 	return &ScoreResponse{Endpoints: oldRows(), Peers: oldRows()}, nil
 }

@@ -19,16 +19,26 @@ import (
 const _ = grpc.SupportPackageIsVersion8
 
 const (
-	Routes_Record_FullMethodName          = "/kvatlas.v1.Routes/Record"
-	Routes_RemoveEndpoint_FullMethodName  = "/kvatlas.v1.Routes/RemoveEndpoint"
-	Routes_ReportDecisions_FullMethodName = "/kvatlas.v1.Routes/ReportDecisions"
-	Routes_ShareReadings_FullMethodName   = "/kvatlas.v1.Routes/ShareReadings"
+	Routes_Report_FullMethodName         = "/kvatlas.v1.Routes/Report"
+	Routes_Record_FullMethodName         = "/kvatlas.v1.Routes/Record"
+	Routes_RemoveEndpoint_FullMethodName = "/kvatlas.v1.Routes/RemoveEndpoint"
+	Routes_ShareReadings_FullMethodName  = "/kvatlas.v1.Routes/ShareReadings"
 )
 
 // RoutesClient is the client API for Routes service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type RoutesClient interface {
+	// Tells where requests went, by the tickets of Score with `estimates`. Report each choice at once,
+	// but let no request wait for that. A second report can add the response's usage.
+	//
+	// A choice becomes an estimated route wherever KV events will not show the prompt. Reports also
+	// feed `kvatlas why`, `kvatlas report` and the dashboard at every scorer. They change nothing else,
+	// so the permission `ask` is enough.
+	//
+	// The call does not wait for the store, and repeating it is safe. RESOURCE_EXHAUSTED, with
+	// `grpc-retry-pushback-ms`: this caller sends too many.
+	Report(ctx context.Context, in *RouteReportRequest, opts ...grpc.CallOption) (*RouteReportResponse, error)
 	// A request was sent to an endpoint. Recording the same route again only resets its
 	// age. Returns once the store has it; a caller need not wait.
 	//
@@ -39,12 +49,6 @@ type RoutesClient interface {
 	Record(ctx context.Context, in *RecordRouteRequest, opts ...grpc.CallOption) (*RecordRouteResponse, error)
 	// Removes an endpoint that has left permanently, with all its blocks.
 	RemoveEndpoint(ctx context.Context, in *RemoveEndpointRequest, opts ...grpc.CallOption) (*RemoveEndpointResponse, error)
-	// Internal: only KVAtlas's own pickers call this.
-	//
-	// A picker's decisions and their results. The scorer keeps the latest ones in memory
-	// and explains them at GET /v1/decisions. They bypass the store, so a picker reports to
-	// every scorer. Pickers use this call only while they have no stream of LiveView to the scorer.
-	ReportDecisions(ctx context.Context, in *ReportDecisionsRequest, opts ...grpc.CallOption) (*ReportDecisionsResponse, error)
 	// Internal: only KVAtlas's own pickers call this.
 	//
 	// Passes a picker's readings of engines' load on to the other pickers of its group, so
@@ -59,6 +63,16 @@ type routesClient struct {
 
 func NewRoutesClient(cc grpc.ClientConnInterface) RoutesClient {
 	return &routesClient{cc}
+}
+
+func (c *routesClient) Report(ctx context.Context, in *RouteReportRequest, opts ...grpc.CallOption) (*RouteReportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RouteReportResponse)
+	err := c.cc.Invoke(ctx, Routes_Report_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *routesClient) Record(ctx context.Context, in *RecordRouteRequest, opts ...grpc.CallOption) (*RecordRouteResponse, error) {
@@ -81,16 +95,6 @@ func (c *routesClient) RemoveEndpoint(ctx context.Context, in *RemoveEndpointReq
 	return out, nil
 }
 
-func (c *routesClient) ReportDecisions(ctx context.Context, in *ReportDecisionsRequest, opts ...grpc.CallOption) (*ReportDecisionsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReportDecisionsResponse)
-	err := c.cc.Invoke(ctx, Routes_ReportDecisions_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *routesClient) ShareReadings(ctx context.Context, in *ShareReadingsRequest, opts ...grpc.CallOption) (*ShareReadingsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ShareReadingsResponse)
@@ -105,6 +109,16 @@ func (c *routesClient) ShareReadings(ctx context.Context, in *ShareReadingsReque
 // All implementations must embed UnimplementedRoutesServer
 // for forward compatibility
 type RoutesServer interface {
+	// Tells where requests went, by the tickets of Score with `estimates`. Report each choice at once,
+	// but let no request wait for that. A second report can add the response's usage.
+	//
+	// A choice becomes an estimated route wherever KV events will not show the prompt. Reports also
+	// feed `kvatlas why`, `kvatlas report` and the dashboard at every scorer. They change nothing else,
+	// so the permission `ask` is enough.
+	//
+	// The call does not wait for the store, and repeating it is safe. RESOURCE_EXHAUSTED, with
+	// `grpc-retry-pushback-ms`: this caller sends too many.
+	Report(context.Context, *RouteReportRequest) (*RouteReportResponse, error)
 	// A request was sent to an endpoint. Recording the same route again only resets its
 	// age. Returns once the store has it; a caller need not wait.
 	//
@@ -115,12 +129,6 @@ type RoutesServer interface {
 	Record(context.Context, *RecordRouteRequest) (*RecordRouteResponse, error)
 	// Removes an endpoint that has left permanently, with all its blocks.
 	RemoveEndpoint(context.Context, *RemoveEndpointRequest) (*RemoveEndpointResponse, error)
-	// Internal: only KVAtlas's own pickers call this.
-	//
-	// A picker's decisions and their results. The scorer keeps the latest ones in memory
-	// and explains them at GET /v1/decisions. They bypass the store, so a picker reports to
-	// every scorer. Pickers use this call only while they have no stream of LiveView to the scorer.
-	ReportDecisions(context.Context, *ReportDecisionsRequest) (*ReportDecisionsResponse, error)
 	// Internal: only KVAtlas's own pickers call this.
 	//
 	// Passes a picker's readings of engines' load on to the other pickers of its group, so
@@ -134,14 +142,14 @@ type RoutesServer interface {
 type UnimplementedRoutesServer struct {
 }
 
+func (UnimplementedRoutesServer) Report(context.Context, *RouteReportRequest) (*RouteReportResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method Report not implemented")
+}
 func (UnimplementedRoutesServer) Record(context.Context, *RecordRouteRequest) (*RecordRouteResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method Record not implemented")
 }
 func (UnimplementedRoutesServer) RemoveEndpoint(context.Context, *RemoveEndpointRequest) (*RemoveEndpointResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method RemoveEndpoint not implemented")
-}
-func (UnimplementedRoutesServer) ReportDecisions(context.Context, *ReportDecisionsRequest) (*ReportDecisionsResponse, error) {
-	return nil, status.Errorf(codes.Unimplemented, "method ReportDecisions not implemented")
 }
 func (UnimplementedRoutesServer) ShareReadings(context.Context, *ShareReadingsRequest) (*ShareReadingsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ShareReadings not implemented")
@@ -157,6 +165,24 @@ type UnsafeRoutesServer interface {
 
 func RegisterRoutesServer(s grpc.ServiceRegistrar, srv RoutesServer) {
 	s.RegisterService(&Routes_ServiceDesc, srv)
+}
+
+func _Routes_Report_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RouteReportRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RoutesServer).Report(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Routes_Report_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RoutesServer).Report(ctx, req.(*RouteReportRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _Routes_Record_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -195,24 +221,6 @@ func _Routes_RemoveEndpoint_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Routes_ReportDecisions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReportDecisionsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RoutesServer).ReportDecisions(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Routes_ReportDecisions_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RoutesServer).ReportDecisions(ctx, req.(*ReportDecisionsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Routes_ShareReadings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ShareReadingsRequest)
 	if err := dec(in); err != nil {
@@ -239,16 +247,16 @@ var Routes_ServiceDesc = grpc.ServiceDesc{
 	HandlerType: (*RoutesServer)(nil),
 	Methods: []grpc.MethodDesc{
 		{
+			MethodName: "Report",
+			Handler:    _Routes_Report_Handler,
+		},
+		{
 			MethodName: "Record",
 			Handler:    _Routes_Record_Handler,
 		},
 		{
 			MethodName: "RemoveEndpoint",
 			Handler:    _Routes_RemoveEndpoint_Handler,
-		},
-		{
-			MethodName: "ReportDecisions",
-			Handler:    _Routes_ReportDecisions_Handler,
 		},
 		{
 			MethodName: "ShareReadings",

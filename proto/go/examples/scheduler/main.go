@@ -15,6 +15,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"strings"
+	"sync"
 	"time"
 
 	"example.com/kvatlas"
@@ -24,11 +25,15 @@ import (
 const maxBodyBytes = 64 << 20
 
 type scheduler struct {
-	scorer kvatlas.ScorerClient
-	rule   *rule
+	scorer   kvatlas.ScorerClient
+	reporter *kvatlas.Reporter
+	rule     *rule
 	// Base URLs. A result repeats such a candidate, however the index names that engine.
 	engines []string
 	proxies map[string]http.Handler
+
+	mutex       sync.Mutex
+	lastEngines lastEngines
 }
 
 func main() {
@@ -54,7 +59,7 @@ func main() {
 		log.Fatal(err)
 	}
 
-	s := &scheduler{scorer: kvatlas.NewScorerClient(conn), rule: newRule(), proxies: map[string]http.Handler{}}
+	s := newScheduler(conn)
 	for _, engine := range flag.Args() {
 		if err := s.add(engine); err != nil {
 			log.Fatal(err)
@@ -62,6 +67,16 @@ func main() {
 	}
 	http.Handle("POST /v1/chat/completions", s)
 	log.Fatal(http.ListenAndServe(*listen, nil))
+}
+
+func newScheduler(conn grpc.ClientConnInterface) *scheduler {
+	logged := kvatlas.ReporterConfig{OnError: func(err error) { log.Print("reporting routes: ", err) }}
+	return &scheduler{
+		scorer:   kvatlas.NewScorerClient(conn),
+		reporter: kvatlas.NewReporter(kvatlas.NewRoutesClient(conn), logged),
+		rule:     newRule(),
+		proxies:  map[string]http.Handler{},
+	}
 }
 
 func (s *scheduler) add(engine string) error {
@@ -91,21 +106,55 @@ func (s *scheduler) ServeHTTP(response http.ResponseWriter, request *http.Reques
 	}
 	request.Body = io.NopCloser(bytes.NewReader(body))
 
-	choice := s.pick(request.Context(), body)
-	defer s.rule.finish(choice)
-	s.proxies[choice.engine].ServeHTTP(response, request)
+	choice, ticket := s.pick(request.Context(), kvatlas.WithoutLargeMedia(body))
+	s.reporter.Report(&kvatlas.RouteReport{Ticket: ticket, Endpoint: choice.engine, Event: kvatlas.RouteReport_EVENT_SENT})
+
+	// The proxy panics if a response breaks off.
+	outcome := &outcome{ResponseWriter: response}
+	defer func() {
+		s.rule.finish(choice)
+		s.reporter.Report(outcome.report(ticket, choice.engine))
+	}()
+	s.proxies[choice.engine].ServeHTTP(outcome, request)
+	outcome.isComplete = outcome.status < http.StatusBadRequest || request.Context().Err() == nil
 }
 
-func (s *scheduler) pick(ctx context.Context, body []byte) choice {
-	response, err := s.scorer.Score(ctx, &kvatlas.ScoreRequest{
+func (s *scheduler) pick(ctx context.Context, body []byte) (chosen choice, ticket string) {
+	query := &kvatlas.ScoreRequest{
 		Input:            &kvatlas.ScoreRequest_Chat{Chat: body},
 		Candidates:       s.engines,
+		Estimates:        true,
 		IncludeRouteKeys: true,
-	})
+	}
+	response, err := s.scorer.Score(ctx, query)
 	if err != nil {
-		log.Print("choosing by load alone: ", err)
+		log.Print("choosing by load and each chat's last engine: ", err)
 	}
 
+	results := s.resultsOf(response)
+	promptTokens := max(response.GetPromptTokens(), response.GetEstimatedPromptTokens())
+	next := turn{conversation: kvatlas.Conversation(query), bodyBytes: len(body)}
+	// There are no keys before the model's first KV event.
+	var keys *kvatlas.RouteKeys
+	if lists := response.GetRouteKeys(); len(lists) > 0 {
+		keys = lists[0]
+	}
+
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+
+	// An estimate lacks the routes that are still on their way, such as those of a burst.
+	if response.GetState() != kvatlas.ReplicaState_REPLICA_STATE_LIVE || response.EstimatedPromptTokens > 0 {
+		s.lastEngines.addMatch(results, next, promptTokens)
+	}
+	chosen = s.rule.choose(results, promptTokens, keys)
+	next.engine = chosen.engine
+	s.lastEngines.remember(next)
+	return chosen, response.GetTicket()
+}
+
+// resultsOf returns every engine's best result, or nil.
+func (s *scheduler) resultsOf(response *kvatlas.ScoreResponse) map[string]*kvatlas.EndpointScore {
 	results := map[string]*kvatlas.EndpointScore{}
 	for _, engine := range s.engines {
 		results[engine] = nil
@@ -115,11 +164,5 @@ func (s *scheduler) pick(ctx context.Context, body []byte) choice {
 			results[result.Candidate] = result
 		}
 	}
-
-	// There are no keys before the model's first KV event.
-	var keys *kvatlas.RouteKeys
-	if lists := response.GetRouteKeys(); len(lists) > 0 {
-		keys = lists[0]
-	}
-	return s.rule.choose(results, response.GetPromptTokens(), keys)
+	return results
 }

@@ -58,10 +58,11 @@ func (r *rule) choose(results map[string]*kvatlas.EndpointScore, promptTokens ui
 
 func (r *rule) optionAt(engine string, result *kvatlas.EndpointScore, promptTokens uint32, keys *kvatlas.RouteKeys) option {
 	openTokens := float64(r.open.Tokens(engine, result, keys))
+	cachedTokens := float64(max(result.GetMatchedTokens(), result.GetEstimatedTokens()))
 	return option{
 		engine:    engine,
 		worth:     float64(result.GetWeightedTokens()) + openTokens,
-		newTokens: max(1, float64(promptTokens)-float64(result.GetMatchedTokens())-openTokens),
+		newTokens: max(1, float64(promptTokens)-cachedTokens-openTokens),
 	}
 }
 
