@@ -1,4 +1,5 @@
-# A rule file for Prometheus. The chart replaces job="kvatlas" with the labels of its Services.
+# A rule file for Prometheus. The chart replaces job="kvatlas" with the labels of its Services. The metrics
+# of the plugin for llm-d belong to llm-d's job, so there it replaces plugin_name!="" with its namespace.
 #
 # `critical` means that callers fail, or that the index has stopped following the engines. Such a rule
 # waits three minutes, because the pods of a first installation need up to two.
@@ -304,6 +305,23 @@ groups:
     labels: {severity: warning, part: calls}
     annotations:
       summary: Most requests of a picker are routed without regard to their prefix. kvatlas_epp_fallbacks_total says why.
+  # No scorer sees the calls that are skipped, or that do not reach it. Clients cause the three excused codes.
+  - alert: KVAtlasPluginCallsFail
+    expr: >-
+      max(sum without (code) (rate(llm_d_epp_kvatlas_calls_total{plugin_name!="",code!~"OK|Canceled|InvalidArgument|NotFound"}[2m]))
+      / sum without (code) (rate(llm_d_epp_kvatlas_calls_total{plugin_name!=""}[2m])) > 0.05)
+    for: 5m
+    labels: {severity: warning, part: calls}
+    annotations:
+      summary: A picker of llm-d routes more than 5 % of its requests by its own estimates, because its Score calls fail. The picker's log names the cause.
+  - alert: KVAtlasPluginReportsDropped
+    expr: >-
+      max(rate(llm_d_epp_kvatlas_dropped_reports_total{plugin_name!=""}[2m])
+      / sum without (source, gap) (rate(llm_d_epp_kvatlas_requests_total{plugin_name!=""}[2m])) > 0.05)
+    for: 10m
+    labels: {severity: warning, part: calls}
+    annotations:
+      summary: A picker of llm-d keeps losing the reports of its choices, so other pickers lack its estimates. The picker's log names the cause.
   # One alert for each kind, so that each can be silenced. A kind has a series only while it has findings.
   # A process of 0.5.0 has only the total. Routes may match `part: unknown`, so that label stays.
   - alert: KVAtlasFinding

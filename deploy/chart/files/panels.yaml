@@ -1,4 +1,4 @@
-# The chart replaces job="kvatlas" with the labels of its Services.
+# The chart replaces job="kvatlas" with the labels of its Services, and plugin_name!="" with its namespace.
 - title: Requests routed, by routing mode
   unit: reqps
   expr: sum by (mode) (rate(kvatlas_epp_decisions_total{job="kvatlas"}[$__rate_interval]))
@@ -167,3 +167,11 @@
   unit: s
   expr: max by (pod) (kvatlas_scorer_age_seconds{job="kvatlas"})
   legend: "{{pod}}"
+- title: Requests behind llm-d, by the source of their match
+  unit: reqps
+  expr: sum by (source, gap) (rate(llm_d_epp_kvatlas_requests_total{plugin_name!=""}[$__rate_interval]))
+  legend: "{{source}}, gap {{gap}}"
+- title: Score calls of llm-d, by result
+  unit: reqps
+  expr: sum by (code) (rate(llm_d_epp_kvatlas_calls_total{plugin_name!=""}[$__rate_interval]))
+  legend: "{{code}}"

@@ -87,13 +87,14 @@ data:
       "templating" (dict "list" (list $variable)) "panels" $panels | toPrettyJson | nindent 4 }}
 {{- end }}
 
-{{- /* Alerts or panels as JSON, without those of pickers if the release routes nothing: (list $ QUERIES). */}}
+{{- /* Alerts or panels as JSON, with those of its own pickers or else those of llm-d's: (list $ QUERIES). */}}
 {{- define "kvatlas.queries" }}
 {{- $root := index . 0 }}
 {{- $kept := list }}
+{{- $absent := eq $root.Values.frontEnd "none" | ternary "kvatlas_(epp|gateway)_|inference_" "llm_d_epp_" }}
 {{- range index . 1 }}
-{{- if not (and (eq $root.Values.frontEnd "none") (regexMatch "kvatlas_(epp|gateway)_|inference_" .expr)) }}
-{{- $kept = append $kept . }}
+{{- if not (regexMatch $absent .expr) }}
+{{- $kept = replace `plugin_name!=""` (printf "namespace=%q" $root.Release.Namespace) .expr | set . "expr" | append $kept }}
 {{- end }}
 {{- end }}
 {{- toJson $kept }}
