@@ -16,14 +16,18 @@ type (
 )
 
 const (
-	fromEvents    source = "events"
-	fromEstimates source = "estimates"
+	fromEvents source = "events"
+	// From the routes that all pickers have reported.
+	fromSharedEstimates source = "shared_estimates"
+	// From llm-d's estimator, which knows only this picker's routes.
+	fromOwnEstimates source = "own_estimates"
 
 	noGap               gap = "none"
 	gapTrial            gap = "trial"
 	gapUnsupported      gap = "unsupported_request"
 	gapNoAnswer         gap = "no_answer"
 	gapStale            gap = "stale"
+	gapNoTokens         gap = "no_tokens"
 	gapPartialPrompt    gap = "partial_prompt"
 	gapNoEvents         gap = "no_events"
 	gapIncompleteEvents gap = "incomplete_events"
@@ -48,48 +52,57 @@ type choice struct {
 	cachedTokens int
 }
 
+// favorite is the endpoint with the best own estimate.
+type favorite struct {
+	ownBlocks int
+	// The index's match there. Of several such endpoints, the least.
+	indexTokens uint32
+}
+
 // chooseAll returns the choices by the candidates' URLs.
 func (l *lookup) chooseAll(candidates []candidate) map[string]choice {
-	favoriteTokens := l.tokensAtBestEstimate(candidates)
+	favorite := l.favoriteOf(candidates)
 
 	choices := make(map[string]choice, len(candidates))
 	for _, c := range candidates {
-		choices[c.url] = l.choose(c, favoriteTokens)
+		choices[c.url] = l.choose(c, favorite)
 	}
 	return choices
 }
 
-// choose decides between KV events and llm-d's estimate. Complete events also prove that a block is gone.
+// choose decides between the index and llm-d's own estimate. Complete events also prove that a block is gone.
 // With a gap they prove only what they list, so the longer match counts.
-func (l *lookup) choose(c candidate, favoriteTokens uint32) choice {
+func (l *lookup) choose(c candidate, favorite favorite) choice {
 	result := l.results[c.url]
 	gap := l.gapAt(result)
-	events := choice{l.match(result, c.openTokens), fromEvents, gap, int(result.GetReusableTokens())}
-	estimate := choice{c.estimate, fromEstimates, gap, l.estimatedTokens(c.estimate)}
+	index := choice{l.match(result, c.openTokens), fromEvents, gap, int(cachedTokens(result))}
+	if isEstimated(result) {
+		index.source = fromSharedEstimates
+	}
+	own := choice{c.estimate, fromOwnEstimates, gap, l.estimatedTokens(c.estimate)}
+
+	// Shared estimates outlast an engine's cache, so they list every engine that once had a popular prefix, while llm-d's
+	// list the recent ones. And a system prompt that every engine holds must not hide which of them has the picture after it.
+	isGuess := isEstimated(result) || gap == gapPartialPrompt
+	isOutranked := c.estimate.MatchBlocks() < favorite.ownBlocks && l.indexTokens(c) <= favorite.indexTokens
 
 	switch {
 	case l.isDown(c):
 		// With a match, it could be the only endpoint that passes llm-d's affinity filter.
 		return choice{l.match(nil, 0), fromEvents, gap, 0}
 	case gap == noGap:
-		return events
-	case result == nil:
-		return estimate
-	case gap == gapPartialPrompt && l.matchedTokens(c) <= favoriteTokens:
-		// The scored part's share of the prompt is a guess. A system prompt that every engine
-		// holds must not hide which of them has the picture after it.
-		return estimate
-	case share(estimate.match) > share(events.match):
-		return estimate
+		return index
+	case result == nil, isGuess && isOutranked, share(own.match) > share(index.match):
+		return own
 	}
-	return events
+	return index
 }
 
 func (l *lookup) gapAt(result *kvatlas.EndpointScore) gap {
 	switch {
 	case l.gap != noGap:
 		return l.gap
-	case result == nil:
+	case result == nil || result.Trust == kvatlas.Trust_TRUST_ESTIMATED:
 		return gapNoEvents
 	case !isComplete(result):
 		return gapIncompleteEvents
@@ -121,20 +134,20 @@ func (l *lookup) isDown(c candidate) bool {
 	return c.isUnscraped && (result.GetUnheardMs() > 0 || result.GetTrustReason() == kvatlas.TrustReason_TRUST_REASON_UNHEARD)
 }
 
-// tokensAtBestEstimate returns the index's match at the endpoint that the estimates favor. Of several, the least.
-func (l *lookup) tokensAtBestEstimate(candidates []candidate) uint32 {
-	bestBlocks, tokens := -1, uint32(0)
+func (l *lookup) favoriteOf(candidates []candidate) favorite {
+	best := favorite{ownBlocks: -1}
 	for _, c := range candidates {
-		blocks := c.estimate.MatchBlocks()
-		if !l.isDown(c) && (blocks > bestBlocks || (blocks == bestBlocks && l.matchedTokens(c) < tokens)) {
-			bestBlocks, tokens = blocks, l.matchedTokens(c)
+		blocks, tokens := c.estimate.MatchBlocks(), l.indexTokens(c)
+		if !l.isDown(c) && (blocks > best.ownBlocks || (blocks == best.ownBlocks && tokens < best.indexTokens)) {
+			best = favorite{blocks, tokens}
 		}
 	}
-	return tokens
+	return best
 }
 
-func (l *lookup) matchedTokens(c candidate) uint32 {
-	return l.results[c.url].GetMatchedTokens() + c.openTokens
+func (l *lookup) indexTokens(c candidate) uint32 {
+	result := l.results[c.url]
+	return max(result.GetMatchedTokens(), result.GetEstimatedTokens()) + c.openTokens
 }
 
 // An estimate also counts the prompt's last, partial block.

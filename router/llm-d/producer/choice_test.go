@@ -31,6 +31,11 @@ func unheard(tokens uint32) *kvatlas.EndpointScore {
 	return result
 }
 
+// shared is the result of an endpoint without KV events.
+func shared(tokens uint32) *kvatlas.EndpointScore {
+	return &kvatlas.EndpointScore{Trust: kvatlas.Trust_TRUST_ESTIMATED, WeightedTokens: &tokens, EstimatedTokens: tokens}
+}
+
 // The endpoints are named "0", "1" and so on. The index does not know one whose result is nil.
 func responseOf(results ...*kvatlas.EndpointScore) *kvatlas.ScoreResponse {
 	response := &kvatlas.ScoreResponse{PromptTokens: promptTokens, State: kvatlas.ReplicaState_REPLICA_STATE_LIVE}
@@ -91,7 +96,7 @@ func TestLongerEstimateCountsOnlyWhereEventsHaveAGap(t *testing.T) {
 			if test.want == noGap {
 				checkChoice(t, longer, fromEvents, noGap, 640)
 			} else {
-				checkChoice(t, longer, fromEstimates, test.want, 3200)
+				checkChoice(t, longer, fromOwnEstimates, test.want, 3200)
 			}
 			if len(test.response.GetEndpoints()) > 0 {
 				checkChoice(t, shorter, fromEvents, test.want, 640)
@@ -100,7 +105,7 @@ func TestLongerEstimateCountsOnlyWhereEventsHaveAGap(t *testing.T) {
 	}
 }
 
-func TestTextBeforeAPictureCountsOnlyIfItIsLongerThanAtTheBestEstimate(t *testing.T) {
+func TestTextBeforeAPictureDoesNotHideTheEndpointWithTheBestOwnEstimate(t *testing.T) {
 	untilPicture := func(results ...*kvatlas.EndpointScore) *lookup {
 		response := responseOf(results...)
 		response.PromptExtent = kvatlas.PromptExtent_PROMPT_EXTENT_UNTIL_MEDIA
@@ -108,13 +113,41 @@ func TestTextBeforeAPictureCountsOnlyIfItIsLongerThanAtTheBestEstimate(t *testin
 	}
 
 	// llm-d counts far fewer tokens for this system prompt than the engines do.
-	shared := untilPicture(exact(6336), exact(6336)).chooseAll(estimated(6080, 1280))
-	checkChoice(t, shared["0"], fromEstimates, gapPartialPrompt, 6080)
-	checkChoice(t, shared["1"], fromEstimates, gapPartialPrompt, 1280)
+	common := untilPicture(exact(6336), exact(6336)).chooseAll(estimated(6080, 1280))
+	checkChoice(t, common["0"], fromEvents, gapPartialPrompt, 6336)
+	checkChoice(t, common["1"], fromOwnEstimates, gapPartialPrompt, 1280)
 
 	// Another picker has routed the earlier turns.
 	unseen := untilPicture(exact(640), exact(6336)).chooseAll(estimated(640, 640))
 	checkChoice(t, unseen["1"], fromEvents, gapPartialPrompt, 6336)
+}
+
+func TestSharedEstimateCountsUnlessTheOwnKnowsARecentEndpointWithAsMuch(t *testing.T) {
+	type want struct {
+		source source
+		tokens int
+	}
+	const own, theirs = fromOwnEstimates, fromSharedEstimates
+
+	for name, test := range map[string]struct {
+		shared [2]uint32
+		own    []int
+		want   [2]want
+	}{
+		"BegunAtAnotherPicker":     {[2]uint32{640, 5760}, []int{640, 640}, [2]want{{theirs, 640}, {theirs, 5760}}},
+		"ContinuedAtAnotherPicker": {[2]uint32{5760, 640}, []int{1920, 640}, [2]want{{theirs, 5760}, {own, 640}}},
+		"MovedByAnotherPicker":     {[2]uint32{1920, 5760}, []int{1920, 0}, [2]want{{theirs, 1920}, {theirs, 5760}}},
+		"EvictedAtOneOfTwo":        {[2]uint32{5760, 5760}, []int{5760, 0}, [2]want{{theirs, 5760}, {own, 0}}},
+		"RouteIsOnItsWay":          {[2]uint32{640, 640}, []int{5760, 640}, [2]want{{own, 5760}, {own, 640}}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			choices := newLookup(responseOf(shared(test.shared[0]), shared(test.shared[1])), promptTokens).chooseAll(estimated(test.own...))
+
+			for i, want := range test.want {
+				checkChoice(t, choices[fmt.Sprint(i)], want.source, gapNoEvents, want.tokens)
+			}
+		})
+	}
 }
 
 func TestEndpointLosesItsMatchOnlyIfItIsBothUnheardAndUnscraped(t *testing.T) {
@@ -124,6 +157,6 @@ func TestEndpointLosesItsMatchOnlyIfItIsBothUnheardAndUnscraped(t *testing.T) {
 	choices := newLookup(responseOf(unheard(640), unheard(640), exact(640)), promptTokens).chooseAll(candidates)
 
 	checkChoice(t, choices["0"], fromEvents, gapIncompleteEvents, 0)
-	checkChoice(t, choices["1"], fromEstimates, gapIncompleteEvents, 3200)
+	checkChoice(t, choices["1"], fromOwnEstimates, gapIncompleteEvents, 3200)
 	checkChoice(t, choices["2"], fromEvents, noGap, 640)
 }

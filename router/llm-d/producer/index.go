@@ -19,17 +19,20 @@ import (
 const (
 	firstCallTimeout = 3 * time.Second
 	logInterval      = 10 * time.Second
+	// Engines may lack KV events on purpose.
+	noEventsLogInterval = 10 * time.Minute
 )
 
 // index is the connection to the scorers.
 type index struct {
-	scorer  kvatlas.ScorerClient
-	timeout time.Duration
-	breaker *breaker
-	metrics *metrics
-	// These limit the log to one line of each kind in logInterval.
+	scorer   kvatlas.ScorerClient
+	reporter *kvatlas.Reporter
+	timeout  time.Duration
+	breaker  *breaker
+	metrics  *metrics
+	// These limit the log to one line of each kind in its interval.
 	failures, staleAnswers, unknownEndpoints rate.Sometimes
-	// llm-d's metrics need a token by default, so the guide's check reads the log.
+	// llm-d's metrics need a token by default, so the log shows the first success.
 	firstMatch sync.Once
 }
 
@@ -53,13 +56,21 @@ func connect(ctx context.Context, settings settings, metrics *metrics) (*index, 
 	}
 	return &index{
 		scorer:           scorer,
+		reporter:         newReporter(ctx, conn),
 		timeout:          settings.timeout,
 		breaker:          &breaker{scorer: scorer, probeTimeout: settings.timeout},
 		metrics:          metrics,
 		failures:         rate.Sometimes{Interval: logInterval},
 		staleAnswers:     rate.Sometimes{Interval: logInterval},
-		unknownEndpoints: rate.Sometimes{Interval: logInterval},
+		unknownEndpoints: rate.Sometimes{Interval: noEventsLogInterval},
 	}, nil
+}
+
+func newReporter(ctx context.Context, conn *grpc.ClientConn) *kvatlas.Reporter {
+	logs := &rate.Sometimes{Interval: logInterval}
+	return kvatlas.NewReporter(kvatlas.NewRoutesClient(conn), kvatlas.ReporterConfig{OnError: func(err error) {
+		logs.Do(func() { log.FromContext(ctx).Info("KVAtlas has not recorded some routes", "error", err.Error()) })
+	}})
 }
 
 // gRPC reports a failed handshake as UNAVAILABLE, like an outage, so only its words tell them apart.
@@ -133,12 +144,12 @@ func (i *index) score(ctx context.Context, query *kvatlas.ScoreRequest) *kvatlas
 	}
 	if unknown := response.GetUnknownCandidates(); len(unknown) > 0 {
 		i.unknownEndpoints.Do(func() {
-			log.FromContext(ctx).Info("KVAtlas has no KV events of some endpoints for this model. If that lasts, run `kvatlas doctor`",
+			log.FromContext(ctx).Info("KVAtlas has no KV events of some endpoints for this model, so estimates fill in. If they publish events, run `kvatlas doctor`",
 				"endpoints", len(unknown), "first", unknown[0])
 		})
 	}
 	// The best result comes first.
-	if results := response.GetEndpoints(); len(results) > 0 && results[0].ReusableTokens > 0 {
+	if results := response.GetEndpoints(); len(results) > 0 && max(results[0].ReusableTokens, results[0].EstimatedTokens) > 0 {
 		i.firstMatch.Do(func() { log.FromContext(ctx).Info("KVAtlas has found its first cached prefix") })
 	}
 	return response

@@ -17,13 +17,13 @@ const ageMaxMs = 1500
 
 // lookup is what the index has said about one request.
 type lookup struct {
-	// By candidate. An endpoint without KV events has none.
+	// By candidate. An endpoint without KV events has one only with an estimate.
 	results map[string]*kvatlas.EndpointScore
 	// The most weighted tokens of a result whose blocks are not in doubt.
 	bestTrustedTokens uint32
 	// Nil after a failed call, and before the model's first KV event.
 	keys *kvatlas.RouteKeys
-	// The scorer's count if it covers the whole prompt, and otherwise at least llm-d's.
+	// The scorer's count or estimate if it covers the whole prompt, and otherwise at least llm-d's.
 	promptTokens int
 	// llm-d's tokens for each of the engine's.
 	scale float64
@@ -31,11 +31,13 @@ type lookup struct {
 	cacheableTokens uint32
 	// What the response leaves open at every endpoint.
 	gap gap
+	// Empty after a failed call, and from a scorer of version 0.6.0.
+	ticket string
 }
 
 // The response is nil if there was no call, or if it failed. countedTokens is llm-d's length of the prompt.
 func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
-	found := &lookup{results: map[string]*kvatlas.EndpointScore{}, scale: 1, gap: gapOf(response)}
+	found := &lookup{results: map[string]*kvatlas.EndpointScore{}, scale: 1, gap: gapOf(response), ticket: response.GetTicket()}
 
 	// llm-d cannot choose among the data-parallel ranks behind one port, so the best stands for all.
 	for _, result := range response.GetEndpoints() {
@@ -50,8 +52,9 @@ func newLookup(response *kvatlas.ScoreResponse, countedTokens int) *lookup {
 		found.keys = lists[0]
 	}
 
-	scored := response.GetPromptTokens()
-	if scored == 0 || found.gap == gapPartialPrompt {
+	estimated := response.GetEstimatedPromptTokens()
+	scored := max(response.GetPromptTokens(), estimated)
+	if scored == 0 || (found.gap == gapPartialPrompt && estimated == 0) {
 		found.promptTokens = max(int(scored), countedTokens)
 		found.cacheableTokens = uint32(found.promptTokens)
 		return found
@@ -70,6 +73,8 @@ func gapOf(response *kvatlas.ScoreResponse) gap {
 	switch {
 	case response == nil:
 		return gapNoAnswer
+	case response.NoTokens != nil:
+		return gapNoTokens
 	case response.PromptExtent > kvatlas.PromptExtent_PROMPT_EXTENT_WHOLE:
 		return gapPartialPrompt
 	case response.State == kvatlas.ReplicaState_REPLICA_STATE_STALE || response.AgeMs > ageMaxMs:
@@ -94,7 +99,7 @@ func (l *lookup) match(result *kvatlas.EndpointScore, openTokens uint32) *prefix
 
 	total := max(1, l.units(l.cacheableTokens))
 	return prefix.NewPrefixCacheMatchInfo(min(total, l.units(l.weightedTokens(result)+openTokens)), total, unitTokens).
-		WithCachedBlockCount(l.cachedUnits(reusable)).
+		WithCachedBlockCount(l.cachedUnits(cachedTokens(result))).
 		WithConfirmedCachedBlockCount(l.units(reusable - min(reusable, result.GetSpeculativeTokens()))).
 		WithCachedBlocksByTier(tiers)
 }
@@ -103,19 +108,28 @@ func (l *lookup) match(result *kvatlas.EndpointScore, openTokens uint32) *prefix
 // never passes llm-d's affinity filter, so conversations would scatter whenever all engines are suspect.
 func (l *lookup) weightedTokens(result *kvatlas.EndpointScore) uint32 {
 	tokens := result.GetWeightedTokens()
-	if kvatlas.HasDoubtfulBlocks(result) && tokens > l.bestTrustedTokens {
+	if kvatlas.HasDoubtfulBlocks(result) && !isEstimated(result) && tokens > l.bestTrustedTokens {
 		return 2 * tokens
 	}
 	return tokens
 }
 
+// isEstimated reports whether the result's weighted tokens come from reported routes.
+func isEstimated(result *kvatlas.EndpointScore) bool {
+	return result.GetEstimatedTokens() > 0 && result.EstimatedTokens >= result.GetWeightedTokens()
+}
+
+func cachedTokens(result *kvatlas.EndpointScore) uint32 {
+	return max(result.GetReusableTokens(), result.GetEstimatedTokens())
+}
+
 // cachedUnits is llm-d's count of the prompt less the engine's new tokens, which the prefill decider
 // gets back by its subtraction. Scaling would hide them, because llm-d does not count earlier reasoning.
-func (l *lookup) cachedUnits(reusable uint32) int {
-	if reusable == 0 {
+func (l *lookup) cachedUnits(cached uint32) int {
+	if cached == 0 {
 		return 0
 	}
-	countedTokens, newTokens := float64(l.promptTokens)*l.scale, float64(l.promptTokens-int(reusable))
+	countedTokens, newTokens := float64(l.promptTokens)*l.scale, float64(max(0, l.promptTokens-int(cached)))
 	return int(math.Round(max(0, countedTokens-newTokens) / unitTokens))
 }
 

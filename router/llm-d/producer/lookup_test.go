@@ -76,6 +76,18 @@ func TestMatchUpToAnImageIsAShareOfTheWholePrompt(t *testing.T) {
 	}
 }
 
+func TestSharedEstimateIsAShareOfTheEstimatedPromptAndNeitherConfirmedNorDoubled(t *testing.T) {
+	result := &kvatlas.EndpointScore{Trust: kvatlas.Trust_TRUST_SUSPECT, WeightedTokens: new(uint32(1600)), EstimatedTokens: 1600}
+	response := responseWith(170, 16, result)
+	response.PromptExtent, response.EstimatedPromptTokens = kvatlas.PromptExtent_PROMPT_EXTENT_UNTIL_MEDIA, 3200
+
+	match := newLookup(response, 6400).match(result, 0)
+
+	if match.MatchBlocks() != 200 || match.TotalBlocks() != 400 || match.ConfirmedCachedBlockCount() != 0 {
+		t.Errorf("got %+v, want 200 of 400 blocks, and none confirmed", match)
+	}
+}
+
 func TestMatchWithoutAResponseIsEmptyButUsable(t *testing.T) {
 	match := newLookup(nil, 0).match(nil, 0)
 

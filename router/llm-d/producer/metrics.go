@@ -22,6 +22,7 @@ const skippedCode = "Skipped"
 
 type metrics struct {
 	plugin           plugin.TypedName
+	registry         prometheus.Registerer
 	calls            *prometheus.CounterVec
 	callSeconds      prometheus.Histogram
 	unknownEndpoints prometheus.Counter
@@ -30,11 +31,13 @@ type metrics struct {
 }
 
 func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kvatlas.OpenPrompts) (*metrics, error) {
+	registry = prometheus.WrapRegistererWith(prometheus.Labels{"plugin_name": name.Name}, registry)
 	m := &metrics{
-		plugin: name,
+		plugin:   name,
+		registry: registry,
 		calls: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "llm_d_epp_kvatlas_calls_total",
-			Help: "Calls of Score, by their gRPC status, or Skipped while no scorer answers. After any other than OK, the request is routed by estimates.",
+			Help: "Calls of Score, by their gRPC status, or Skipped while no scorer answers. After any other than OK, the request is routed by llm-d's own estimates.",
 		}, []string{"code"}),
 		callSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "llm_d_epp_kvatlas_call_duration_seconds",
@@ -51,7 +54,7 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 		}, []string{"source", "gap"}),
 		trialTokens: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "llm_d_epp_kvatlas_trial_tokens_total",
-			Help: "Prompt tokens in a trial: cached at the chosen endpoint, missed by the estimates but cached at another, and all other.",
+			Help: "Prompt tokens in a trial: cached at the chosen endpoint, missed by llm-d but cached at another, estimated at another by all pickers' routes, and all other.",
 		}, []string{"kind"}),
 	}
 	openBlocks := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
@@ -63,7 +66,6 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 	m.calls.WithLabelValues(codes.OK.String())
 	prefixmetrics.Register()
 
-	registry = prometheus.WrapRegistererWith(prometheus.Labels{"plugin_name": name.Name}, registry)
 	return m, errors.Join(
 		registry.Register(m.calls),
 		registry.Register(m.callSeconds),
@@ -72,6 +74,13 @@ func newMetrics(name plugin.TypedName, registry prometheus.Registerer, open *kva
 		registry.Register(m.trialTokens),
 		registry.Register(openBlocks),
 	)
+}
+
+func (m *metrics) watchReporter(reporter *kvatlas.Reporter) error {
+	return m.registry.Register(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "llm_d_epp_kvatlas_dropped_reports_total",
+		Help: "Reports of a choice or of its end that no scorer has taken. Other pickers do not learn of such a choice.",
+	}, func() float64 { return float64(reporter.Dropped()) }))
 }
 
 func (m *metrics) recordCall(code codes.Code, took time.Duration, unknownEndpoints int) {
@@ -87,11 +96,12 @@ func (m *metrics) recordSkippedCall() {
 func (m *metrics) recordTrial(tokens trialTokens) {
 	m.trialTokens.WithLabelValues("cached").Add(float64(tokens.cached))
 	m.trialTokens.WithLabelValues("missed").Add(float64(tokens.missed))
+	m.trialTokens.WithLabelValues("estimated").Add(float64(tokens.estimated))
 	m.trialTokens.WithLabelValues("other").Add(float64(tokens.other))
 }
 
 // recordRequest also fills the histograms of llm-d's own prefix producers, so that its dashboards keep
-// working. They count the engines' tokens if a scorer has counted the whole prompt, and otherwise llm-d's.
+// working. They count the engines' tokens if a scorer has counted the whole prompt, and otherwise estimated ones.
 func (m *metrics) recordRequest(request *scheduling.InferenceRequest, profile *scheduling.ProfileRunResult, role string, state *requestState) {
 	selected := state.choices[urlOf(profile.FirstEndpoint())]
 	m.requests.WithLabelValues(string(selected.source), string(selected.gap)).Inc()

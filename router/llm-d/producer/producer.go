@@ -1,6 +1,6 @@
 // Package producer is a plugin for llm-d's endpoint picker. It asks KVAtlas how much of a prompt each
-// endpoint has cached, and gives the answer to llm-d's own scorers, filters and deciders. Where the index
-// has no answer, they get llm-d's estimates.
+// endpoint has cached, and gives the answer to llm-d's own scorers, filters and deciders. Where KV events
+// cannot tell, they get the estimates that all pickers share, or llm-d's own. Each choice is reported to KVAtlas.
 //
 // docs/guides/integrations/llm-d.md describes its use.
 package producer
@@ -57,7 +57,9 @@ type requestState struct {
 	// By the endpoints' URLs.
 	choices map[string]choice
 	// In a trial, this asks the index about the request, once its endpoint is chosen.
-	compare func(ctx context.Context, chosen string)
+	compare func(ctx context.Context, chosen string, route *route)
+	// Nil until an endpoint is chosen.
+	route *route
 	// These remove the request from the open prompts.
 	removals []func()
 }
@@ -89,6 +91,9 @@ func newProducer(name string, parameters *json.Decoder, handle plugin.Handle) (p
 	}
 	index, err := connect(handle.Context(), settings, metrics)
 	if err != nil {
+		return nil, err
+	}
+	if err := metrics.watchReporter(index.reporter); err != nil {
 		return nil, err
 	}
 	keepResponsesBodies(handle)
@@ -164,7 +169,9 @@ func (p *producer) Produce(ctx context.Context, request *scheduling.InferenceReq
 
 	state := &requestState{found: found, choices: found.chooseAll(candidates)}
 	if p.trial != nil && query != nil {
-		state.compare = func(ctx context.Context, chosen string) { p.trial.compare(ctx, query, counted, candidates, chosen) }
+		state.compare = func(ctx context.Context, chosen string, route *route) {
+			p.trial.compare(ctx, query, counted, candidates, chosen, route)
+		}
 	}
 	for i, endpoint := range endpoints {
 		for _, key := range p.matchKeys {
@@ -189,7 +196,7 @@ func (p *producer) lookUp(ctx context.Context, query *kvatlas.ScoreRequest, coun
 	return found
 }
 
-// PreRequest counts the prompt as open at the endpoint of each profile, such as prefill and decode.
+// PreRequest reports the choice, and counts the prompt as open at the endpoint of each profile, such as prefill and decode.
 // The estimator learns of every request, so that it is ready when the index fails.
 func (p *producer) PreRequest(ctx context.Context, request *scheduling.InferenceRequest, result *scheduling.SchedulingResult) error {
 	state, ok := scheduling.ReadRequestAttribute[*requestState](request, p.stateKey)
@@ -205,23 +212,35 @@ func (p *producer) PreRequest(ctx context.Context, request *scheduling.Inference
 		}
 	}
 
-	if profile, role := prefixmetrics.PredictionTarget(result, prefillProfile); profile != nil {
-		p.metrics.recordRequest(request, profile, role, state)
-		if state.compare != nil {
-			state.compare(ctx, urlOf(profile.FirstEndpoint()))
-		}
+	profile, role := prefixmetrics.PredictionTarget(result, prefillProfile)
+	if state.route = newRoute(result, p.index.reporter.Report); profile == nil || state.route == nil {
+		return nil
+	}
+	p.metrics.recordRequest(request, profile, role, state)
+	if state.compare != nil {
+		state.compare(ctx, urlOf(profile.FirstEndpoint()), state.route)
+	} else {
+		state.route.begin(state.found.ticket)
 	}
 	return nil
 }
 
-// ResponseBody forgets the prompt. llm-d also reports the end after an error or a client's abort.
+// ResponseBody reports the end, and forgets the prompt. llm-d also calls it after an error or a client's abort.
 func (p *producer) ResponseBody(
 	_ context.Context, request *scheduling.InferenceRequest, response *requestcontrol.Response, _ *datalayer.EndpointMetadata,
 ) {
-	if !response.EndOfStream || request == nil {
+	if request == nil || !(response.StartOfStream || response.EndOfStream) {
 		return
 	}
-	if state, ok := scheduling.ReadRequestAttribute[*requestState](request, p.stateKey); ok {
+	state, ok := scheduling.ReadRequestAttribute[*requestState](request, p.stateKey)
+	if !ok {
+		return
+	}
+
+	if state.route != nil {
+		state.route.observe(response)
+	}
+	if response.EndOfStream {
 		for _, remove := range state.removals {
 			remove()
 		}

@@ -1,11 +1,17 @@
 package producer
 
 import (
+	"unicode/utf8"
+
+	reqcommon "github.com/llm-d/llm-d-router/pkg/common/request"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/requesthandling"
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/scheduling"
 
 	"example.com/kvatlas"
 )
+
+// A scorer refuses a longer one.
+const requestIDBytesMax = 128
 
 // newQuery returns nil for a request whose prompt a scorer cannot read, such as one for an embedding.
 func newQuery(request *scheduling.InferenceRequest, candidates []string) *kvatlas.ScoreRequest {
@@ -17,7 +23,9 @@ func newQuery(request *scheduling.InferenceRequest, candidates []string) *kvatla
 	// The target model is the name after rewrites, and may be that of an adapter.
 	query := &kvatlas.ScoreRequest{
 		Model:            request.TargetModel,
+		RequestId:        requestID(request),
 		Candidates:       candidates,
+		Estimates:        true,
 		IncludeRouteKeys: true,
 		IncludeServable:  true,
 	}
@@ -25,7 +33,7 @@ func newQuery(request *scheduling.InferenceRequest, candidates []string) *kvatla
 		return withTokens(query, body)
 	}
 
-	forwarded := forwardedJSON(body)
+	forwarded := kvatlas.WithoutLargeMedia(forwardedJSON(body))
 	switch {
 	case forwarded == nil:
 		return nil
@@ -41,6 +49,14 @@ func newQuery(request *scheduling.InferenceRequest, candidates []string) *kvatla
 		return nil
 	}
 	return query
+}
+
+// requestID is the name for `kvatlas why`. The client's is in the logs of the gateway and of the engine too.
+func requestID(request *scheduling.InferenceRequest) string {
+	if id := request.Headers[reqcommon.RequestIDHeaderKey]; id != "" && len(id) <= requestIDBytesMax && utf8.ValidString(id) {
+		return id
+	}
+	return request.RequestID
 }
 
 // forwardedJSON returns the bytes that the engine will get, or nil for a gRPC request. Any other

@@ -1,6 +1,7 @@
 package producer
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/datalayer"
@@ -24,7 +25,7 @@ func TestQueryForGenerateHasTokensSaltAndMediaButNoMadeUpTokens(t *testing.T) {
 	request := &scheduling.InferenceRequest{TargetModel: "qwen", Body: body}
 
 	want := &kvatlas.ScoreRequest{
-		Model: "qwen", IncludeRouteKeys: true, IncludeServable: true, CacheSalt: new("salt"),
+		Model: "qwen", Estimates: true, IncludeRouteKeys: true, IncludeServable: true, CacheSalt: new("salt"),
 		Input: &kvatlas.ScoreRequest_Tokens{Tokens: &kvatlas.TokenIds{Ids: ids}},
 		Items: []*kvatlas.MediaItem{{Identifier: "image", Offset: 1, Length: 2}},
 	}
@@ -35,6 +36,16 @@ func TestQueryForGenerateHasTokensSaltAndMediaButNoMadeUpTokens(t *testing.T) {
 	body.Generate = &requesthandling.GenerateRequest{Text: "Hello there!"}
 	if got := newQuery(request, nil); got != nil {
 		t.Errorf("got %v for a text, want no query", got)
+	}
+}
+
+func TestRequestIDIsTheClientsUnlessAScorerWouldRefuseIt(t *testing.T) {
+	for given, want := range map[string]string{"chat-1": "chat-1", "": "own", "\xff": "own", strings.Repeat("x", 129): "own"} {
+		request := &scheduling.InferenceRequest{RequestID: "own", Headers: map[string]string{"x-request-id": given}}
+
+		if got := requestID(request); got != want {
+			t.Errorf("got %q for %q, want %q", got, given, want)
+		}
 	}
 }
 

@@ -22,7 +22,9 @@ type trialTokens struct {
 	cached int
 	// At another endpoint, where the estimates did not expect them.
 	missed int
-	other  int
+	// Beyond those, by the shared estimates. The engine may have evicted them.
+	estimated int
+	other     int
 }
 
 func newTrial(index *index, metrics *metrics) *trial {
@@ -30,7 +32,9 @@ func newTrial(index *index, metrics *metrics) *trial {
 }
 
 // compare does not wait for the call. If the request's own KV events overtake it, the trial understates the gain.
-func (t *trial) compare(ctx context.Context, query *kvatlas.ScoreRequest, countedTokens int, candidates []candidate, chosen string) {
+func (t *trial) compare(
+	ctx context.Context, query *kvatlas.ScoreRequest, countedTokens int, candidates []candidate, chosen string, route *route,
+) {
 	select {
 	case t.calls <- struct{}{}:
 	default:
@@ -41,6 +45,7 @@ func (t *trial) compare(ctx context.Context, query *kvatlas.ScoreRequest, counte
 	go func() {
 		defer func() { <-t.calls }()
 		if response := t.index.score(context.WithoutCancel(ctx), query); response != nil {
+			route.begin(response.Ticket)
 			t.metrics.recordTrial(divideTokens(newLookup(response, countedTokens), candidates, chosen))
 		}
 	}()
@@ -56,7 +61,7 @@ func divideTokens(found *lookup, candidates []candidate, chosen string) trialTok
 
 	choices := found.chooseAll(candidates)
 	cached := min(found.promptTokens, choices[chosen].cachedTokens)
-	known, best := cached, cached
+	known, proven, shared := cached, cached, cached
 	for _, c := range candidates {
 		tokens := min(found.promptTokens, choices[c.url].cachedTokens)
 		// llm-d has left this endpoint for its load or its role, and would do so with the index too.
@@ -64,10 +69,13 @@ func divideTokens(found *lookup, candidates []candidate, chosen string) trialTok
 			known = max(known, tokens)
 		}
 		if choices[c.url].source == fromEvents && !kvatlas.HasDoubtfulBlocks(found.results[c.url]) {
-			best = max(best, tokens)
+			proven = max(proven, tokens)
+		}
+		if choices[c.url].source == fromSharedEstimates {
+			shared = max(shared, tokens)
 		}
 	}
 
-	missed := max(0, best-known)
-	return trialTokens{cached: cached, missed: missed, other: found.promptTokens - cached - missed}
+	missed, estimated := max(0, proven-known), max(0, shared-max(known, proven))
+	return trialTokens{cached: cached, missed: missed, estimated: estimated, other: found.promptTokens - cached - missed - estimated}
 }

@@ -2,7 +2,6 @@ package tests
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 )
 
@@ -13,7 +12,7 @@ func (f *fleet) trialPlugin() string {
 // checkRequestsReturn sends new prompts, and then each again, in an order that ties in turn do not give.
 func (p *picker) checkRequestsReturn(t *testing.T, gap string, newRequest func() request) {
 	t.Helper()
-	sources := fmt.Sprintf(`%s{gap=%q,plugin_name="kvatlas",source="estimates"}`, requests, gap)
+	sources := fmt.Sprintf(`%s{gap=%q`, requests, gap)
 	counted, routed := p.metric(t, sources), p.metric(t, routedRequests)
 
 	var prompts []request
@@ -40,12 +39,7 @@ func TestEstimatesKeepPromptsAtTheirEnginesWhereTheIndexCannot(t *testing.T) {
 	p := f.startPicker(t, f.plugin()+affinityFilter)
 
 	t.Run("AfterAPicture", func(t *testing.T) {
-		p.checkRequestsReturn(t, "partial_prompt", func() request {
-			r := chat("PARTS")
-			r.body = strings.Replace(r.body, `"PARTS"`, fmt.Sprintf(
-				`[{"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}, {"type": "text", "text": %q}]`, newText(1500)), 1)
-			return r
-		})
+		p.checkRequestsReturn(t, "partial_prompt", func() request { return chatWithPictures(1, 4) })
 	})
 
 	t.Run("WithoutAScorer", func(t *testing.T) {

@@ -35,30 +35,50 @@ type fleet struct {
 type scorer struct {
 	*process
 	address   string
+	http      string
 	arguments []string
 	client    kvatlas.ScorerClient
 }
 
 // The flags go to the simulator. Unless they give a speed, its engines take no time.
 func startFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
+	const ranksMax = 2
+	f := launchFleet(t, scorerCount, append(flags,
+		"--events", "bind="+loopback(freePorts(t, engineCount*ranksMax)),
+		"--replay", loopback(freePorts(t, engineCount*ranksMax)))...)
+
+	// Afterwards the scorers have subscribed to every engine, and know its block size.
+	for engine := range engineCount {
+		f.cache(t, engine, newChat())
+	}
+	return f
+}
+
+func startFleetWithoutEvents(t *testing.T) *fleet {
+	f := launchFleet(t, 1)
+	eventually(t, func() error {
+		_, err := f.scorers[0].client.Score(t.Context(), newChat().query())
+		return err
+	})
+	return f
+}
+
+func launchFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
 	if !slices.Contains(flags, "--speed") {
 		flags = append(flags, "--speed", "0")
 	}
-	const ranksMax = 2
 	first := freePorts(t, engineCount)
 	modelFolder := newModel(t)
 	f := &fleet{}
 	f.simulator = start(t, "KVATLAS_ENGINE_SIM", append(flags,
 		"--engines", fmt.Sprint(engineCount), "--listen", loopback(first), "--like=v0.32",
 		"--model", model, "--lora", adapter+"=/adapters/tuned", "--tokenizer", modelFolder+"/tokenizer.json",
-		"--block-size", fmt.Sprint(blockSize),
-		"--events", "bind="+loopback(freePorts(t, engineCount*ranksMax)),
-		"--replay", loopback(freePorts(t, engineCount*ranksMax)))...)
+		"--block-size", fmt.Sprint(blockSize))...)
 
 	certificate, key := newCertificate(t)
 	f.access = kvatlas.Config{ServerName: "scorer.test", CAFile: certificate, TokenFile: newFile(t, "token", token+"\n")}
 	arguments := []string{
-		"standalone", "--http=127.0.0.1:0", "--bind=tcp://127.0.0.1:0", "--ext-proc=127.0.0.1:0",
+		"standalone", "--bind=tcp://127.0.0.1:0", "--ext-proc=127.0.0.1:0",
 		"--health=127.0.0.1:0", "--model", model + "=" + modelFolder,
 		"--set=access.certificate=" + certificate, "--set=access.key=" + key,
 		"--set=access.clients=" + newFile(t, "clients", "ask token llm-d "+token),
@@ -73,16 +93,11 @@ func startFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
 		return err
 	})
 	for range scorerCount {
-		s := &scorer{address: loopback(freePorts(t, 1))}
-		s.arguments = append(arguments[:len(arguments):len(arguments)], "--grpc", s.address)
+		s := &scorer{address: loopback(freePorts(t, 1)), http: loopback(freePorts(t, 1))}
+		s.arguments = append(arguments[:len(arguments):len(arguments)], "--grpc", s.address, "--http", s.http)
 		s.client = f.dial(t, s.address)
 		s.start(t)
 		f.scorers = append(f.scorers, s)
-	}
-
-	// Afterwards the scorers have subscribed to every engine, and know its block size.
-	for engine := range engineCount {
-		f.cache(t, engine, newChat())
 	}
 	return f
 }
@@ -153,7 +168,8 @@ func newModel(t *testing.T) string {
 func newCertificate(t *testing.T) (certificateFile, keyFile string) {
 	certificateFile, keyFile = newFile(t, "tls.crt", ""), newFile(t, "tls.key", "")
 	command := exec.Command("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", certificateFile,
-		"-keyout", keyFile, "-subj", "/CN=scorer.test", "-addext", "subjectAltName=DNS:scorer.test")
+		"-keyout", keyFile, "-subj", "/CN=scorer.test", "-addext", "subjectAltName=DNS:scorer.test,IP:127.0.0.1",
+		"-addext", "basicConstraints=CA:FALSE")
 	if output, err := command.CombinedOutput(); err != nil {
 		t.Fatalf("openssl: %v\n%s", err, output)
 	}

@@ -70,7 +70,7 @@ func (r request) withHeader(name, value string) request {
 }
 
 func (r request) query() *kvatlas.ScoreRequest {
-	body := []byte(r.body)
+	body := kvatlas.WithoutLargeMedia([]byte(r.body))
 	return map[string]*kvatlas.ScoreRequest{
 		chatPath:       {Input: &kvatlas.ScoreRequest_Chat{Chat: body}},
 		completionPath: {Input: &kvatlas.ScoreRequest_Completion{Completion: body}},

@@ -50,7 +50,7 @@ func TestAffinityFilterFindsTheEngineThatHoldsThePrompt(t *testing.T) {
 		})
 	}
 
-	t.Run("LogHasTheLineThatTheGuideNames", func(t *testing.T) {
+	t.Run("LogShowsTheFirstMatch", func(t *testing.T) {
 		r := newChat()
 		f.cache(t, 0, r)
 		p.send(t, r)
