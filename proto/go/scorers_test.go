@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -20,6 +21,7 @@ func TestRealScorers(t *testing.T) {
 	t.Run("NoConcurrentCallIsLostWhileOneScorerRefuses", d.testRefusingScorer)
 	t.Run("StreamIsAnswered", d.testStream)
 	t.Run("RecordedRouteCountsInScore", d.testRecord)
+	t.Run("ReportedRouteBecomesAnEstimateThatACutImageFinds", d.testReport)
 	t.Run("PickGivesTicketThatReportEnds", d.testPick)
 	t.Run("TokenFileIsFollowedAndMayVanish", d.testTokenFile)
 	t.Run("CAFileIsFollowed", d.testCAFile)
@@ -79,6 +81,28 @@ func (d deployment) testRecord(t *testing.T) {
 		after, err := NewScorerClient(conn).Score(context.Background(), request)
 		if rows := after.GetEndpoints(); len(rows) == 0 || rows[0].SpeculativeTokens == 0 {
 			return fmt.Errorf("got %v and %v, want speculative tokens", rows, err)
+		}
+		return nil
+	})
+}
+
+func (d deployment) testReport(t *testing.T) {
+	conn := dial(t, d.config, d.scorer)
+	image := `{"type": "image_url", "image_url": {"url": "data:image/png;base64,` + strings.Repeat("iVBORw0K", 600_000) + `"}}`
+	body := []byte(`{"model": "q", "messages": [{"role": "user", "content": [` + image + `]}]}`)
+	request := &ScoreRequest{Input: &ScoreRequest_Chat{Chat: body}, Candidates: []string{d.engine}, Estimates: true}
+	before, err := NewScorerClient(conn).Score(context.Background(), request)
+	check(t, err)
+
+	reporter := NewReporter(NewRoutesClient(conn), ReporterConfig{OnError: func(err error) { t.Error(err) }})
+	defer reporter.Close()
+	reporter.Report(&RouteReport{Ticket: before.Ticket, Event: RouteReport_EVENT_SENT, Endpoint: d.engine})
+
+	request.Input = &ScoreRequest_Chat{Chat: WithoutLargeMedia(body)}
+	eventually(t, func() error {
+		after, err := NewScorerClient(conn).Score(context.Background(), request)
+		if rows := after.GetEndpoints(); len(rows) == 0 || rows[0].EstimatedTokens < 1024 {
+			return fmt.Errorf("got %v and %v, want an estimate that includes the image", rows, err)
 		}
 		return nil
 	})

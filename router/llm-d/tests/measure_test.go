@@ -35,6 +35,7 @@ func TestMeasureLatency(t *testing.T) {
 		{"KVAtlas without a scorer", f.startPicker(t, absent+affinityFilter)},
 	}
 
+	// The longer chat has about 16,000 tokens.
 	for _, words := range []int{500, 10_000} {
 		// Every engine holds the conversation, so the engine's time does not depend on the choice.
 		history := chat(newText(words))
@@ -84,8 +85,8 @@ func TestMeasureMemoryOver100000RequestsWithAborts(t *testing.T) {
 		p.awaitMetric(t, openBlocks, 0)
 
 		heaps = append(heaps, p.liveHeapBytes(t))
-		t.Logf("after %d requests: %.1f MB of live heap, %d goroutines", (round+1)*clients*requestsOfClient,
-			float64(heaps[round])/1e6, p.metric(t, "go_goroutines"))
+		t.Logf("after %d requests: %.1f MB of live heap, %d goroutines, %d dropped reports", (round+1)*clients*requestsOfClient,
+			float64(heaps[round])/1e6, p.metric(t, "go_goroutines"), p.metric(t, droppedReports))
 	}
 
 	// That is 25 bytes for each request in between.

@@ -13,6 +13,7 @@ import (
 const (
 	calls           = "llm_d_epp_kvatlas_calls_total"
 	skippedCalls    = calls + `{code="Skipped"`
+	droppedReports  = "llm_d_epp_kvatlas_dropped_reports_total"
 	openBlocks      = "llm_d_epp_kvatlas_open_blocks"
 	requests        = "llm_d_epp_kvatlas_requests_total"
 	trialTokens     = "llm_d_epp_kvatlas_trial_tokens_total"
