@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -10,7 +11,7 @@ import sys
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from subprocess import CalledProcessError
+from subprocess import CalledProcessError, call, check_output
 
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "record"))
@@ -20,12 +21,14 @@ from install import REPOSITORY, Installation
 from llm_d_table import Comparison, comparison_tables
 from release import Release
 from results import Plan
-from sources import CLIENT, EXAMPLE, Schedulers
+from sources import CLIENT, EXAMPLE, GO_MODULE, Schedulers
 from table import Row, caller_table, gateway_table
 
 VLLM_VERSION = "0.36.0"
 # Any slower, and `epp.speculation` would exceed its maximum.
 SLOWDOWNS = range(1, 13)
+# llm-d's `crossReplica` needs HPEXPIRE.
+REDIS_VERSION_MIN = (7, 4)
 
 
 def arguments() -> argparse.Namespace:
@@ -50,7 +53,7 @@ def arguments() -> argparse.Namespace:
     ways("--example", type=Path, default=EXAMPLE, metavar="FILE", help="a variant of the example scheduler")
     scheduler_help = "a reverse proxy. Placeholders: {port} {grpc} {http} {model} {engines} {slowdown}"
     ways("--scheduler", type=command, metavar="COMMAND", help=scheduler_help)
-    only_help = "run only the callers, and their references events and load"
+    only_help = "run only the callers, and the references that they are held against"
     ways("--callers-only", action="store_true", help=only_help)
     llm_d_help = "compare set-ups of llm-d instead. The file is its endpoint picker with KVAtlas's plugin"
     ways("--llm-d", type=Path, metavar="FILE", help=llm_d_help)
@@ -78,6 +81,8 @@ def arguments() -> argparse.Namespace:
 
     if args.callers_only and not any(cell.callers for cell in args.cells):
         parser.error("--callers-only needs a cell with a caller")
+    if any("go-example" in cell.callers for cell in args.cells) and not shutil.which("go"):
+        parser.error("the caller go-example needs go on the path. Install it, or name other --callers")
     if not args.example.is_file():
         parser.error(f"no example at {args.example}")
     return args
@@ -110,6 +115,15 @@ def check_llm_d_arguments(args: argparse.Namespace) -> None:
         raise ValueError("none of these cells compares one of these callers")
     if any("llm-d-redis" in cell.callers for cell in args.cells) and not shutil.which("redis-server"):
         raise ValueError("the caller llm-d-redis needs redis-server on the path. Install it, or name other --callers")
+    if (sharing := [cell.name for cell in args.cells if cell.shares_load]) and redis_version() < REDIS_VERSION_MIN:
+        raise ValueError(f"the cell {sharing[0]} needs redis-server 7.4 or newer on the path, with its redis-cli")
+
+
+def redis_version() -> tuple[int, ...]:
+    if not (shutil.which("redis-server") and shutil.which("redis-cli")):
+        return ()
+    found = re.search(r"v=(\d+)\.(\d+)", check_output(["redis-server", "--version"], text=True))
+    return tuple(map(int, found.groups())) if found else ()
 
 
 def callers_of(cell: Cell, args: argparse.Namespace) -> tuple[str, ...]:
@@ -161,7 +175,12 @@ def main() -> None:
     cells = [cell for cell in args.cells if cell.callers or not (args.callers_only or args.llm_d)]
 
     baseline = args.baseline.resolve() if args.baseline else None
-    schedulers = Schedulers(args.example.resolve(), args.scheduler or "", args.llm_d.resolve() if args.llm_d else None)
+    go_example = release.folder / "go-example"
+    if any("go-example" in cell.callers for cell in cells):
+        build_go_example(go_example)
+
+    llm_d = args.llm_d.resolve() if args.llm_d else None
+    schedulers = Schedulers(args.example.resolve(), go_example, args.scheduler or "", llm_d)
     root = release.folder / "outcome"
     plan = Plan(root, args.kvatlas.resolve(), baseline, args.seeds, args.slowdowns, schedulers, args.callers_only)
     if args.again:
@@ -174,6 +193,12 @@ def main() -> None:
     rows = print_tables(plan, cells)
     print(*(flaw for row in rows for flaws in row.flaws.values() for flaw in flaws), sep="\n")
     sys.exit(0 if all(row.is_ok for row in rows) else 1)
+
+
+def build_go_example(program: Path) -> None:
+    """The flags keep the program, and so its kept runs, the same from commit to commit."""
+    if call(["go", "build", "-buildvcs=false", "-trimpath", "-o", program, "./examples/scheduler"], cwd=GO_MODULE):
+        sys.exit("The Go example could not be built. The compiler's reason is above.")
 
 
 def print_tables(plan: Plan, cells: list[Cell]) -> list[Row] | list[Comparison]:

@@ -1,5 +1,6 @@
 """The part of vLLM's HTTP API that KVAtlas uses, before the ranks of one engine."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -7,9 +8,10 @@ from contextlib import asynccontextmanager, suppress
 import vllm
 from aiohttp import web
 
+from cells import Cell
 from cores import CONTEXT_TOKENS
 from play_layout import MODEL
-from prompts import encode, render
+from prompts import Prompt, encode, render
 from ranks import GAUGES, HTTP_PORT, LeastLoaded, Rank
 from recordings import Json
 
@@ -20,11 +22,15 @@ PREFILL_HEADER = "x-llm-d-prefiller-host-port"
 # llm-d reads a metric without a type as 0.
 METRIC_TYPES = "".join(f"# TYPE vllm:{name} gauge\n" for name in GAUGES)
 END_OF_STREAM = b"data: [DONE]\n\n"
+# With `slow-tokens`. vLLM takes about as long for 200,000 tokens.
+SLOW_TOKENS_SECONDS = 0.5
+BODY_BYTES_MAX = 16 << 20
 
 
 class ApiServer:
-    def __init__(self, ranks: list[Rank], prefill_ranks: Mapping[str, Rank] = {}) -> None:
+    def __init__(self, cell: Cell, ranks: list[Rank], prefill_ranks: Mapping[str, Rank] = {}) -> None:
         """With `prefill_ranks`, by their addresses, the server also does the work of llm-d's sidecar."""
+        self._cell = cell
         self._ranks = ranks
         self._prefill_ranks = prefill_ranks
         self._balancer = LeastLoaded(ranks)
@@ -33,8 +39,10 @@ class ApiServer:
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str]:
         """Gives the engine's address."""
-        application = web.Application()
+        application = web.Application(client_max_size=BODY_BYTES_MAX)
         application.router.add_post("/v1/chat/completions", self._complete)
+        if self._cell.needs_engine_tokens:
+            application.router.add_post("/v1/{api:.+}/render", self._render)
         application.router.add_route("*", "/{path:.*}", self._describe)
 
         runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
@@ -49,7 +57,7 @@ class ApiServer:
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         """Only the first and the last token get a chunk, which saves CPU time."""
-        prompt = render((await request.json())["messages"])
+        prompt = await self._tokenize(request)
         reply = encode(json.loads(request.headers[REPLY_HEADER]))
         named_rank = request.headers.get(RANK_HEADER)
         rank = self._ranks[int(named_rank)] if named_rank else self._balancer.choose()
@@ -67,12 +75,28 @@ class ApiServer:
 
             await generation.has_ended.wait()
             usage = {
-                "prompt_tokens": len(prompt),
+                "prompt_tokens": len(prompt.tokens),
                 "completion_tokens": len(reply),
                 "prompt_tokens_details": {"cached_tokens": generation.cached_tokens},
             }
             await response.write_eof(token_chunk("length") + chunk({"choices": [], "usage": usage}) + END_OF_STREAM)
         return response
+
+    async def _render(self, request: web.Request) -> web.Response:
+        """The scorer probes every API, and takes a 404 for an engine without render routes."""
+        match request.match_info["api"]:
+            case "chat/completions":
+                self._ranks[0].work.rendered_prompts += 1
+                return web.json_response({"token_ids": (await self._tokenize(request)).tokens})
+            case "completions":
+                return web.json_response([{"token_ids": encode((await request.json())["prompt"])}])
+        return web.Response(status=400)
+
+    async def _tokenize(self, request: web.Request) -> Prompt:
+        messages = (await request.json())["messages"]
+        if self._cell.has("slow-tokens"):
+            await asyncio.sleep(SLOW_TOKENS_SECONDS)
+        return render(messages)
 
     async def _describe(self, request: web.Request) -> web.Response:
         match request.path:

@@ -72,14 +72,15 @@ class ThroughProxies:
 
 
 class Copies:
-    """All requests of a document, conversation or burst reach the same copy of a caller."""
+    """Requests alternate between the copies of a caller. With `keeps_prefixes`, each prefix has one copy."""
 
-    def __init__(self, copies: Sequence[Caller]) -> None:
+    def __init__(self, copies: Sequence[Caller], keeps_prefixes: bool) -> None:
         self._copies = copies
+        self._keeps_prefixes = keeps_prefixes
         self.requests = [0] * len(copies)
 
     async def send(self, chat: Chat) -> float:
-        index = chat.prefix % len(self._copies)
+        index = (chat.prefix if self._keeps_prefixes else sum(self.requests)) % len(self._copies)
         self.requests[index] += 1
         return await self._copies[index].send(chat)
 

@@ -7,10 +7,12 @@ from functools import partial
 from math import sqrt
 from random import Random
 
-from prompts import END_OF_REASONING, Message, message, text
+from pictures import picture_url
+from prompts import END_OF_REASONING, Message, message, text, with_picture
 
 SYSTEM_PROMPTS = [message("system", text(Random(number), 1000, 2000)) for number in range(2)]
 LONG_SYSTEM_PROMPT = message("system", text(Random("long"), 8000, 8000))
+LATER_PICTURE_SHARE = 0.2
 RISING_CHATS = 64
 RISING_SECONDS = 30
 
@@ -77,6 +79,21 @@ async def chats(client: Client, retrieves: bool = False) -> None:
         history += [message("user", question), message("assistant", reply)]
 
 
+async def pictures(client: Client) -> None:
+    """As `chats`, but the first message begins with a picture, and so do some later ones."""
+    history = [client.system_prompt]
+    await client.arrive_within(12)
+
+    for turn in range(6):
+        await client.pause_before(turn)
+        question = client.text(100, 400) if turn else client.text(1000, 4000)
+        has_picture = not turn or client.random.random() < LATER_PICTURE_SHARE
+        history.append(message("user", with_picture(picture_url(client.random), question) if has_picture else question))
+        reply = client.text(15, 45)
+        await client.ask(history, reply)
+        history.append(message("assistant", reply))
+
+
 async def reasoning(client: Client) -> None:
     """A task takes several tool calls. The next task drops their reasoning, so its prompt branches off early."""
     history = [client.system_prompt]
@@ -126,6 +143,7 @@ CLIENTS: dict[str, tuple[Callable[[Client], Awaitable[None]], int]] = {
     "documents": (documents, 48),
     "chats": (chats, 40),
     "retrieval": (partial(chats, retrieves=True), 40),
+    "pictures": (pictures, 40),
     "reasoning": (reasoning, 24),
     "agents": (agents, 24),
     "bursts": (bursts, 24),

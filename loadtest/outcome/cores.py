@@ -8,15 +8,16 @@ from typing import Any
 
 from vllm.config import VllmConfig
 from vllm.distributed.kv_events import KVEventBatch
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine import EngineCoreOutput
-from vllm.v1.request import Request
 
 import vllm_engine
 from cells import Cell
 from layouts import MODELS
+from prompts import Prompt
 from recordings import Json
 from vllm_worker import WeightlessWorker
 
@@ -47,14 +48,20 @@ class Core(vllm_engine.Engine):  # type: ignore[misc]
         """Windows may have smaller blocks."""
         return int(max(group.block_size for group in self.scheduler.kv_cache_config.kv_cache_groups))
 
-    def add(self, name: str, prompt: list[int], reply: list[int], is_transferred: bool) -> None:
+    def add(self, name: str, prompt: Prompt, reply: list[int], is_transferred: bool) -> None:
         """A prompt whose KV cache is transferred takes its blocks like any other, but one token's work in a step."""
         if is_transferred:
             self._transferred.add(name)
         self._worker.replies[name] = reply
-        request = Request(
+        pictures = [
+            MultiModalFeatureSpec(None, "image", picture.digest, PlaceholderRange(position, picture.tokens))
+            for position, picture in prompt.pictures.items()
+        ]
+
+        request = vllm_engine.EncodedRequest(
             request_id=name,
-            prompt_token_ids=prompt,
+            prompt_token_ids=prompt.tokens,
+            mm_features=pictures,
             sampling_params=SamplingParams(max_tokens=len(reply), ignore_eos=True),
             pooling_params=None,
             block_hasher=self._core.request_block_hasher,

@@ -11,13 +11,16 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
+from random import Random
 
+from cells import Cell
 from clock import now
 from deployment import Deployment
 from layouts import MODELS
+from pictures import picture_url
 from play_layout import MODEL, model_flag
 from processes import Failure, FreePorts, Server, ask, call
-from prompts import CHAT_TEMPLATE, END_OF_REASONING, message, render
+from prompts import CHAT_TEMPLATE, END_OF_REASONING, message, render, with_picture
 from recordings import Json
 from results import Predictions, Run
 from vllm_engine import model_config
@@ -46,10 +49,11 @@ class Gateways:
 
         self._run = run
         self._engines = engines
-        self._model = write_model(run.folder / "model", run.cell.layout)
+        self._model = write_model(run.folder / "model", run.cell)
         self._settings = {"epp.endpoints": engines, **slowed_settings(run.slowdown)}
 
         self.servers: list[Server] = []
+        self._nodes: list[Server] = []
         self._scorers: list[Server] = []
         # `kvatlas standalone` counts as a gateway, since it has the pool and the decisions.
         self._gateways: list[Server] = []
@@ -68,7 +72,10 @@ class Gateways:
         await wait_until("the engines in every pool", self._are_engines_up)
         await wait_until("the engines in the index", lambda: len(self.trusts()) >= indexed_ranks)
         for scorer in self._scorers:
-            await asyncio.to_thread(check_template, scorer)
+            if not self._run.cell.has("slow-tokens"):
+                await asyncio.to_thread(check_template, scorer)
+            if self._run.cell.traffic == "pictures":
+                await asyncio.to_thread(check_picture, scorer)
 
     async def add_engines(self, engines: list[str]) -> None:
         """Returns when the single process has them as `up`."""
@@ -89,15 +96,26 @@ class Gateways:
 
     def begin_outage(self) -> None:
         cell = self._run.cell
+        if cell.has("no-majority"):
+            failing = self._nodes[:2]
+        else:
+            failing = self._scorers if cell.loses_all_scorers else self._scorers[:1]
+
         is_freeze = cell.has("scorer-frozen") or cell.has("scorers-frozen")
-        for scorer in self._scorers if cell.loses_all_scorers else self._scorers[:1]:
-            scorer.signal(signal.SIGSTOP if is_freeze else signal.SIGKILL)
+        for server in failing:
+            server.signal(signal.SIGSTOP if is_freeze else signal.SIGKILL)
+
+    def scorer_states(self) -> list[str]:
+        """Of the scorers that answer."""
+        query = {"model": MODEL, "tokens": [1]}
+        answers = [call(scorer.address, "/v1/score", query, timeout=1) for scorer in self._scorers]
+        return [json.loads(body)["state"] for status, body in answers if status == 200]
 
     async def end_outage(self) -> None:
-        """Returns when all scorers are ready."""
+        """Returns when all processes are ready."""
         for scorer in self._scorers:
             scorer.signal(signal.SIGCONT)
-        await start_servers(self._scorers)
+        await start_servers(self.servers)
 
     def trusts(self) -> list[str]:
         """Of the ranks whose KV events the index has."""
@@ -151,7 +169,7 @@ class Gateways:
 
         for number, node in nodes.items():
             data = self._run.folder / f"store-{number}/data"
-            self._add("store", number, f"--node-id={number}", f"--listen={node}", f"--data={data}")
+            self._nodes.append(self._add("store", number, f"--node-id={number}", f"--listen={node}", f"--data={data}"))
         for number, scorer in enumerate(scorers, start=1):
             self._add("ingestor", number, f"--bind=tcp://{take()}", self._model)
             self._scorers.append(self._add("scorer", number, f"--grpc={scorer}", self._model))
@@ -190,11 +208,12 @@ def slowed_settings(slowdown: int) -> Json:
     }
 
 
-def write_model(folder: Path, layout: str) -> str:
+def write_model(folder: Path, cell: Cell) -> str:
     """Returns the flag that names the model."""
     # KVAtlas ignores the template of a model whose chats vLLM renders by code, such as gpt-oss.
-    plain = {"architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3"}
-    flag: str = model_flag(folder, {"config": model_config(MODELS[layout]) | plain})
+    posing_as = MODELS["deepseek-v3.2" if cell.needs_engine_tokens else "qwen3"]
+    names = {"architectures": [posing_as.architecture], "model_type": posing_as.model_type}
+    flag: str = model_flag(folder, {"config": model_config(MODELS[cell.layout]) | names})
 
     file = folder / "tokenizer_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"chat_template": CHAT_TEMPLATE}))
@@ -206,8 +225,18 @@ def check_template(scorer: Server) -> None:
     task = [message("user", "a"), message("assistant", f"b{END_OF_REASONING}c"), message("tool", "d")]
     messages = task * 2
     answer = ask(scorer.address, "/v1/score", {"model": MODEL, "chat": {"messages": messages}})
-    if answer.get("prompt_tokens") != len(render(messages)):
-        raise Failure(f"the engines make {len(render(messages))} tokens of a chat, but {scorer.name} answers {answer}")
+    tokens = len(render(messages).tokens)
+    if answer.get("prompt_tokens") != tokens:
+        raise Failure(f"the engines make {tokens} tokens of a chat, but {scorer.name} answers {answer}")
+
+
+def check_picture(scorer: Server) -> None:
+    """With the default settings, the scorer's tokens end at the first picture."""
+    messages = [message("user", "a"), message("user", with_picture(picture_url(Random(0)), "b"))]
+    answer = ask(scorer.address, "/v1/score", {"model": MODEL, "chat": {"messages": messages}})
+    [position] = render(messages).pictures
+    if not 0 < answer.get("prompt_tokens", 0) <= position:
+        raise Failure(f"a chat has {position} tokens before its picture, but {scorer.name} answers {answer}")
 
 
 async def start_servers(servers: list[Server]) -> None:

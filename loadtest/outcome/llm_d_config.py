@@ -17,6 +17,8 @@ ENTRIES_PER_BLOCK = 4 * CORES
 # Ports are fixed, because each run has a network of its own.
 RENDERER = "127.0.0.1:8100"
 REDIS = "127.0.0.1:6379"
+# Of Redis, for `crossReplica`. The index of `llm-d-redis` has database 0.
+LOAD_DATABASE = 1
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,13 @@ class Configuration:
         if self._is_precise:
             source = {"pluginRef": "endpoint-notification-source", "extractors": [{"pluginRef": PRECISE_PRODUCER}]}
             data_layer["sources"] = [source]
+        if self.run.cell.shares_load:
+            # The defaults that are times, on the run's clock.
+            plugins.append(
+                plugin("redis-syncer", address=REDIS, db=LOAD_DATABASE, stateTTL=f"{2 * self.run.slowdown}s")
+            )
+            interval = f"{200 * self.run.slowdown}ms"
+            data_layer["crossReplica"] = {"syncerPluginRef": "redis-syncer", "syncInterval": interval}
 
         if self.run.cell.has("chart-profile"):
             schedulers, profiles = self._chart_profile()
@@ -54,18 +63,10 @@ class Configuration:
     def _is_precise(self) -> bool:
         return self.run.routing in PRECISE_CALLERS
 
-    @property
-    def _has_prefixes(self) -> bool:
-        """Any plugin that requires matches would make llm-d add its estimates."""
-        return self.run.routing != "llm-d-load"
-
     def _consumer(self, kind: str, **parameters: object) -> Json:
         """A plugin that reads the matches."""
         if self._is_precise:
             parameters["prefixMatchInfoProducerName"] = PRECISE_PRODUCER
-        elif not self._has_prefixes:
-            # llm-d adds its estimates for `disagg-profile-handler`, and the load would leave out their matches.
-            parameters["prefixMatchInfoProducerName"] = "no-producer"
         return plugin(kind, **parameters)
 
     def _prefix_producers(self) -> list[Json]:
@@ -74,8 +75,6 @@ class Configuration:
                 return [plugin("approx-prefix-cache-producer")]
             case "llm-d-kvatlas":
                 return [self._kvatlas_producer()]
-            case "llm-d-load":
-                return []
 
         tokens = plugin("token-producer", modelName=MODEL, vllm={"url": f"http://{RENDERER}"})
         return [tokens, plugin("endpoint-notification-source"), self._precise_producer()]
@@ -104,26 +103,21 @@ class Configuration:
         )
 
     def _guide_profile(self) -> tuple[list[Json], dict[str, list[Json]]]:
-        steps = [plugin("token-load-scorer")]
-        if self._has_prefixes:
-            # The filter only compares two estimates of time with each other, so it can keep the run's clock.
-            throughput = round(1 / PREFILL_TOKEN_SECONDS)
-            steps.insert(0, self._consumer("prefix-cache-affinity-filter", peakPrefillThroughput=throughput))
+        # The filter only compares two estimates of time with each other, so it can keep the run's clock.
+        throughput = round(1 / PREFILL_TOKEN_SECONDS)
+        affinity = self._consumer("prefix-cache-affinity-filter", peakPrefillThroughput=throughput)
+        steps = [affinity, plugin("token-load-scorer")]
         return [self._consumer("inflight-load-producer"), *steps], {"default": list(map(reference, steps))}
 
     def _chart_profile(self) -> tuple[list[Json], dict[str, list[Json]]]:
         scorers = [(plugin("queue-scorer"), 2), (plugin("kv-cache-utilization-scorer"), 2)]
-        if self._has_prefixes:
-            scorers.append((self._consumer("prefix-cache-scorer"), 3))
+        scorers.append((self._consumer("prefix-cache-scorer"), 3))
         steps = [reference(scorer) | {"weight": weight} for scorer, weight in scorers]
         return [scorer for scorer, _ in scorers], {"default": steps}
 
     def _disaggregated_profiles(self) -> tuple[list[Json], dict[str, list[Json]]]:
         """The guide disaggregates always. This decider, from llm-d's sample, does so unless the prompt is cached."""
-        if self._has_prefixes:
-            decider = self._consumer("prefix-based-pd-decider", nonCachedTokens=16)
-        else:
-            decider = plugin("always-disagg-pd-decider")
+        decider = self._consumer("prefix-based-pd-decider", nonCachedTokens=16)
         handler = plugin("disagg-profile-handler", deciders={"prefill": decider["type"]})
 
         plugins, profiles = self._guide_profile()

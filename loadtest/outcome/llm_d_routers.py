@@ -12,12 +12,13 @@ from aiohttp import ClientSession
 from callers import send_over_http
 from clients import Chat
 from gateways import start_servers, wait_until
-from llm_d_config import PRECISE_CALLERS, REDIS, RENDERER
+from llm_d_config import LOAD_DATABASE, PRECISE_CALLERS, REDIS, RENDERER
 from processes import Server, call
 from proxies import Proxy, is_listening, start_envoy
 from results import Run
 
 FAILED_CALLS = r'llm_d_epp_token_producer_render_failures_total|llm_d_epp_kvatlas_calls_total\{(?!.*code="OK")'
+EVENT_MATCHES = r'llm_d_epp_kvatlas_requests_total\{.*source="events"'
 
 
 class Router:
@@ -45,6 +46,7 @@ class Router:
             "--pool-name=outcome",
             "--pool-namespace=default",
             "--tracing=false",
+            f"--allow-experimental-plugins={run.cell.shares_load}",
             # The defaults that are times, on the run's clock.
             f"--refresh-metrics-interval={50 * run.slowdown}ms",
             f"--metrics-staleness-threshold={2 * run.slowdown}s",
@@ -111,6 +113,15 @@ def start_redis(run: Run) -> Proxy:
     host, port = REDIS.split(":")
     command = ["redis-server", "--bind", host, "--port", port, "--save", "", "--dir", str(run.folder)]
     return Proxy(command, REDIS, run.folder / "redis.log")
+
+
+def count_sharing_routers() -> int:
+    """Each engine has a hash, with a field for each router that has lately published its load."""
+
+    def redis(*command: str) -> str:
+        return subprocess.check_output(["redis-cli", "-u", f"redis://{REDIS}/{LOAD_DATABASE}", *command], text=True)
+
+    return int(redis("hlen", redis("randomkey").strip()))
 
 
 def server(run: Run, name: str, address: str, ready_path: str, command: list[str]) -> Server:

@@ -18,13 +18,14 @@ from clock import now
 from cpu_time import CpuMeter
 from gateways import POLL_SECONDS, SETTLE_SECONDS, Gateways, start_servers
 from llm_d_config import Configuration, endpoints
-from llm_d_routers import FAILED_CALLS, InTurn, Router, renderers, start_redis
+from llm_d_routers import EVENT_MATCHES, FAILED_CALLS, InTurn, Router, count_sharing_routers, renderers, start_redis
+from outages import OutageMeter
 from prompts import message, text
 from ranks import HTTP_PORT, Rank
 from results import Result, Run, Work
 
-# When a router starts or an outage begins. By then every chat has begun.
-CHANGE_SECONDS = 12
+# By then every chat has begun.
+SECOND_ROUTER_SECONDS = 12
 # A new router gets requests after this time, which lets it replay, and is the same for all rows.
 ROUTER_START_SECONDS = 4
 # More than two blocks of every layout.
@@ -38,13 +39,13 @@ SendTraffic = Callable[[Caller], Coroutine[None, None, None]]
 
 
 class LlmDRun:
-    def __init__(self, run: Run, ranks: list[Rank], result: Result, cpu: CpuMeter) -> None:
-        self.has_outage_begun = False
+    def __init__(self, run: Run, ranks: list[Rank], result: Result, cpu: CpuMeter, outage: OutageMeter) -> None:
         self._run = run
         self._ranks = ranks
         self._prefill_ranks = ranks[: len(ranks) // 2] if run.cell.has("disaggregated") else []
         self._result = result
         self._cpu = cpu
+        self._outage = outage
 
         self._processes = ExitStack()
         self._kvatlas: Gateways | None = None
@@ -52,10 +53,14 @@ class LlmDRun:
         self._balancer = InTurn([])
         self._random = Random("probes")
 
+    @property
+    def _has_index(self) -> bool:
+        return self._run.routing != "llm-d-estimates" and self._run.cell.can_follow_events
+
     async def serve(self, send_traffic: SendTraffic) -> None:
         async with AsyncExitStack() as stack:
             prefill_ranks = {f"{rank.host}:{HTTP_PORT}": rank for rank in self._prefill_ranks}
-            servers = [ApiServer([rank], prefill_ranks) for rank in self._ranks]
+            servers = [ApiServer(self._run.cell, [rank], prefill_ranks) for rank in self._ranks]
             engines = [await stack.enter_async_context(server.serving()) for server in servers]
             session = await stack.enter_async_context(ClientSession(connector=TCPConnector(limit=0, force_close=True)))
             stack.enter_context(self._processes)
@@ -70,9 +75,10 @@ class LlmDRun:
             await self._measure(send_traffic)
 
             if self._kvatlas and self._run.cell.outage:
+                self._result.outage.scorer_states = await asyncio.to_thread(self._kvatlas.scorer_states)
                 await self._kvatlas.end_outage()
                 self._result.routers.recovery_seconds = await self._wait_for_matches()
-            else:
+            elif self._has_index:
                 await self._check_index()
             self._result.trusts_at_end = await self._trusts()
             if self._kvatlas:
@@ -85,14 +91,14 @@ class LlmDRun:
             self._kvatlas = Gateways(run, engines)
             self._processes.callback(self._kvatlas.stop)
             self._cpu.watch("kvatlas", *self._kvatlas.servers)
-            await self._kvatlas.start(len(self._ranks))
+            await self._kvatlas.start(len(self._ranks) if run.has_events else 0)
 
         for renderer in renderers(run):
             self._processes.callback(renderer.stop)
             self._cpu.watch("renderer", renderer)
             await start_servers([renderer])
 
-        if run.routing == "llm-d-redis":
+        if run.routing == "llm-d-redis" or run.cell.shares_load:
             redis = start_redis(run)
             self._processes.callback(redis.stop)
             self._cpu.watch("redis", redis)
@@ -120,7 +126,7 @@ class LlmDRun:
     async def _measure(self, send_traffic: SendTraffic) -> None:
         for rank in self._ranks:
             rank.work = Work()
-        patterns = [FAILED_CALLS, f"{DECISION_METRIC}_sum", f"{DECISION_METRIC}_count"]
+        patterns = [FAILED_CALLS, EVENT_MATCHES, f"{DECISION_METRIC}_sum", f"{DECISION_METRIC}_count"]
         before = await self._metrics(patterns)
 
         async with asyncio.TaskGroup() as group:
@@ -128,11 +134,14 @@ class LlmDRun:
             group.create_task(self._change())
 
         after = await self._metrics(patterns)
-        failed_calls, seconds, decisions = (new - old for old, new in zip(before, after, strict=True))
+        failed_calls, event_matches, seconds, decisions = (new - old for old, new in zip(before, after, strict=True))
         seen = self._result.routers
         seen.requests = [router.requests for router in self._routers]
         seen.failed_calls = int(failed_calls)
+        seen.event_matches = int(event_matches)
         seen.decision_seconds = seconds / decisions
+        if self._run.cell.shares_load:
+            seen.sharing_routers = await asyncio.to_thread(count_sharing_routers)
 
         # The result keeps the counts of the traffic, without later probes.
         for rank in self._ranks:
@@ -140,14 +149,10 @@ class LlmDRun:
 
     async def _change(self) -> None:
         if self._run.cell.starts_router:
-            await asyncio.sleep(CHANGE_SECONDS)
+            await asyncio.sleep(SECOND_ROUTER_SECONDS)
             await self._start_second_router()
-        elif self._run.cell.outage:
-            await asyncio.sleep(CHANGE_SECONDS)
-            self._cpu.sample()
-            self.has_outage_begun = True
-            if self._kvatlas:
-                self._kvatlas.begin_outage()
+        elif self._kvatlas and self._run.has_outage:
+            await self._outage.begin_later(self._kvatlas)
 
     async def _start_second_router(self) -> None:
         first, second = self._routers
@@ -175,7 +180,7 @@ class LlmDRun:
         """Rows without an index get the probes too, so that all begin with the same caches."""
         for router in self._balancer.routers:
             missed = await self._count_misses(router, await self._compute_probes())
-            if self._run.routing not in ("llm-d-estimates", "llm-d-load"):
+            if self._has_index:
                 self._result.routers.missed_probes += missed
 
     async def _wait_for_matches(self) -> float | None:

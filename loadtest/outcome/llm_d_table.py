@@ -8,13 +8,13 @@ from results import Result
 from table import NO_WORSE, Means, markdown
 
 KVATLAS = "llm-d-kvatlas"
+ESTIMATES = "llm-d-estimates"
 PRECISE = "llm-d-precise"
-BY_LOAD = "llm-d-load"
 
 # The aim for the tokens where llm-d's own index lacks old blocks, as a multiple of that index's.
 AIM = 0.85
-# The most that the TTFT may be without any scorer, as a multiple of routing by load.
-NEAR_LOAD = 1.10
+# The most tokens where only estimates follow the chats at two routers, as a multiple of llm-d's own estimates.
+SHARED_ESTIMATES = 0.6
 RECOVERY_SECONDS_MAX = 10
 PROGRAMS = ["llm-d", "renderer", "redis", "kvatlas", "envoy"]
 
@@ -36,44 +36,48 @@ class Comparison(Means):
     def mean(self, routing: str, value: Callable[[Result], float]) -> float:
         return fmean(map(value, self.results[routing]))
 
-    def outage_ttft(self, routing: str) -> float:
-        return self.mean(routing, lambda result: fmean(result.outage_ttfts or [inf]))
-
-    def failed_requests(self, routing: str) -> int:
-        return sum(len(result.failed_requests) for result in self.results[routing])
+    def failed_requests(self) -> int:
+        return sum(len(result.failed_requests) for result in self.results[KVATLAS])
 
     def longest_recovery(self) -> float:
         seconds = [result.routers.recovery_seconds for result in self.results[KVATLAS]]
         return max(inf if one is None else one for one in seconds)
 
     def _judge_plugin(self) -> str:
-        reference = BY_LOAD if self.cell.outage else PRECISE
-        if reference in self.cell.compared_callers():
-            if reference not in self.flaws:
-                return f"not judged without {reference}"
-            if self.flaws[reference]:
-                return "INVALID"
+        references = [routing for routing in (ESTIMATES, PRECISE) if routing in self.flaws]
+        if any(self.flaws[routing] for routing in references):
+            return "INVALID"
 
-        if missed := ", ".join(self._missed_in_outage() if self.cell.outage else self._missed_beside_precise()):
-            return f"FAILED: {missed}"
+        missed = [limit for reference in references for limit in self._missed_beside(reference)]
+        if self.cell.outage:
+            missed += self._missed_in_outage()
+        if missed:
+            return f"FAILED: {', '.join(missed)}"
+        if not references:
+            return "not judged without a reference"
 
-        if self.cell.has_old_blocks and not self.cell.outage:
-            share = self.tokens[KVATLAS] / self.tokens[PRECISE]
-            if share > AIM:
-                return f"ok, {'a tie' if share * NO_WORSE >= 1 else 'ahead'}, but misses the aim of {AIM:.2f}"
-        return "ok"
+        notes = [self._standing_beside(reference) for reference in references]
+        if self.cell.has_old_blocks and PRECISE in references and self.tokens[KVATLAS] > AIM * self.tokens[PRECISE]:
+            notes.append(f"misses the aim of {AIM:.2f}")
+        return ", ".join(["ok", *notes])
 
-    def _missed_beside_precise(self) -> Iterator[str]:
-        if self.tokens[KVATLAS] > NO_WORSE * self.tokens[PRECISE]:
-            yield f"tokens > {NO_WORSE:.2f}"
-        if self.seconds[KVATLAS] > NO_WORSE * self.seconds[PRECISE]:
-            yield f"time > {NO_WORSE:.2f}"
+    def _standing_beside(self, reference: str) -> str:
+        is_tie = NO_WORSE * self.tokens[KVATLAS] >= self.tokens[reference]
+        return f"{'a tie with' if is_tie else 'ahead of'} {reference}"
+
+    def _missed_beside(self, reference: str) -> Iterator[str]:
+        cell = self.cell
+        needs_estimates = cell.traffic == "pictures" or (cell.traffic == "chats" and cell.has("without-events"))
+        token_limit = SHARED_ESTIMATES if needs_estimates and cell.has("two-routers") else NO_WORSE
+
+        if self.tokens[KVATLAS] > token_limit * self.tokens[reference]:
+            yield f"tokens > {token_limit:.2f} of {reference}"
+        if self.seconds[KVATLAS] > NO_WORSE * self.seconds[reference]:
+            yield f"time > {NO_WORSE:.2f} of {reference}"
 
     def _missed_in_outage(self) -> Iterator[str]:
-        if self.failed_requests(KVATLAS):
+        if self.failed_requests():
             yield "failed requests"
-        if self.cell.loses_all_scorers and self.outage_ttft(KVATLAS) > NEAR_LOAD * self.outage_ttft(BY_LOAD):
-            yield f"TTFT > {NEAR_LOAD:.2f}"
         if self.longest_recovery() > RECOVERY_SECONDS_MAX:
             yield f"recovery > {RECOVERY_SECONDS_MAX} s"
 
@@ -87,53 +91,41 @@ class Comparison(Means):
 
 
 def comparison_tables(comparisons: list[Comparison]) -> Iterator[str]:
-    if without_outage := [comparison for comparison in comparisons if not comparison.cell.outage]:
-        yield routing_table(without_outage)
-    if with_outage := [comparison for comparison in comparisons if comparison.cell.outage]:
+    yield routing_table(comparisons)
+    if with_outage := [one for one in comparisons if one.cell.outage and KVATLAS in one.results]:
         yield outage_table(with_outage)
     yield cpu_table(comparisons)
 
 
 def routing_table(comparisons: list[Comparison]) -> str:
-    def figures(cell: Comparison, routing: str) -> list[str]:
-        def ratio(values: dict[str, float]) -> str:
-            return f"{values[routing] / values[PRECISE]:.3f}" if PRECISE in values else "-"
+    references = ["/ estimates", "/ precise"]
+    headings = ["tokens", "by seed", *references, "response, s", *references, "TTFT, s"]
 
-        by_seed = [result.computed_tokens / 1000 for result in cell.results[routing]]
-        tokens = [f"{fmean(by_seed):,.0f}", f"{min(by_seed):,.0f} to {max(by_seed):,.0f}", ratio(cell.tokens)]
-        ttft = cell.mean(routing, lambda result: result.ttft_seconds)
-        return [*tokens, f"{cell.seconds[routing]:.2f}", ratio(cell.seconds), f"{ttft:.3f}"]
-
-    headings = ["tokens", "by seed", "/ precise", "response, s", "/ precise", "TTFT, s"]
-    return judged_table("Thousands of computed tokens, and mean times.", comparisons, headings, figures)
-
-
-def outage_table(comparisons: list[Comparison]) -> str:
-    def figures(cell: Comparison, routing: str) -> list[str]:
-        ttft = cell.outage_ttft(routing)
-        return [
-            f"{cell.tokens[routing] / 1000:,.0f}",
-            str(cell.failed_requests(routing)),
-            str(sum(result.routers.failed_calls for result in cell.results[routing])),
-            f"{ttft:.3f}",
-            f"{ttft / cell.outage_ttft(BY_LOAD):.3f}" if BY_LOAD in cell.results else "-",
-            f"{cell.longest_recovery():.1f}" if routing == KVATLAS else "-",
-        ]
-
-    headings = ["tokens", "failed requests", "failed calls", "TTFT, s", "/ load", "recovery, s"]
-    legend = "Outages of scorers: the failures of all seeds, the mean TTFT during the outage, and the longest recovery."
-    return judged_table(legend, comparisons, headings, figures)
-
-
-def judged_table(
-    legend: str, comparisons: list[Comparison], headings: list[str], figures: Callable[[Comparison, str], list[str]]
-) -> str:
     lines = [["cell", "routing", *headings, "slowdown", "verdict"]]
     for comparison in comparisons:
         for routing in comparison.flaws:
-            texts = figures(comparison, routing) if routing in comparison.results else ["-"] * len(headings)
+            texts = routing_figures(comparison, routing) if routing in comparison.results else ["-"] * len(headings)
             lines.append([comparison.cell.name, routing, *texts, str(comparison.slowdown), comparison.verdict(routing)])
-    return markdown(legend, lines)
+    return markdown("Thousands of computed tokens, and mean times.", lines)
+
+
+def routing_figures(comparison: Comparison, routing: str) -> list[str]:
+    def ratios(values: dict[str, float]) -> list[str]:
+        return [f"{values[routing] / values[one]:.3f}" if one in values else "-" for one in (ESTIMATES, PRECISE)]
+
+    by_seed = [result.computed_tokens / 1000 for result in comparison.results[routing]]
+    tokens = [f"{fmean(by_seed):,.0f}", f"{min(by_seed):,.0f} to {max(by_seed):,.0f}", *ratios(comparison.tokens)]
+    response = [f"{comparison.seconds[routing]:.2f}", *ratios(comparison.seconds)]
+    return [*tokens, *response, f"{comparison.ttft_seconds[routing]:.3f}"]
+
+
+def outage_table(comparisons: list[Comparison]) -> str:
+    lines = [["cell", "failed requests", "failed calls", "recovery, s"]]
+    for comparison in comparisons:
+        failed_calls = sum(result.routers.failed_calls for result in comparison.results[KVATLAS])
+        figures = [str(comparison.failed_requests()), str(failed_calls), f"{comparison.longest_recovery():.1f}"]
+        lines.append([comparison.cell.name, *figures])
+    return markdown(f"Outages behind {KVATLAS}: the failures of all seeds, and the longest recovery.", lines)
 
 
 def cpu_table(comparisons: list[Comparison]) -> str:

@@ -23,10 +23,11 @@ from example import start_examples
 from gateways import SETTLE_SECONDS, Gateways
 from llm_d_run import LlmDRun
 from namespace import enter_own_network
+from outages import OutageMeter
 from picks import ThroughPick
 from processes import Failure
 from prompts import message, text
-from proxies import Proxy, start_envoy, start_scheduler
+from proxies import Proxy, start_envoy, start_go_example, start_scheduler
 from ranks import LeastLoaded, Rank
 from results import Join, Result, Run, Work
 
@@ -60,7 +61,6 @@ class Measurement:
         self._sent_at: list[float] = []
         self._proxies: list[Proxy] = []
         self._cpu = CpuMeter()
-        self._llm_d: LlmDRun | None = None
 
         size = 2 if run.cell.has("ranks") else 1
         self._ranks = []
@@ -69,6 +69,7 @@ class Measurement:
             self._ranks.append(Rank(core, index % size, run.has_events, run.slowdown, host))
         self._engines = [self._ranks[first : first + size] for first in range(0, len(cores), size)]
         self._ranks_per_engine = size
+        self._outage = OutageMeter(self._ranks, self._result.outage, self._cpu)
 
         first_count = FIRST_RANKS if run.cell.has("joining") else len(cores)
         self._first_ranks = self._ranks[:first_count]
@@ -85,8 +86,8 @@ class Measurement:
                 case "pinned":
                     await self._send_traffic(Pinned(self._ranks))
                 case _ if self._run.has_llm_d:
-                    self._llm_d = LlmDRun(self._run, self._ranks, self._result, self._cpu)
-                    await self._llm_d.serve(self._send_traffic)
+                    llm_d = LlmDRun(self._run, self._ranks, self._result, self._cpu, self._outage)
+                    await llm_d.serve(self._send_traffic)
                 case _:
                     await self._send_through_kvatlas()
 
@@ -121,7 +122,8 @@ class Measurement:
     async def _send_through_kvatlas(self) -> None:
         run, result = self._run, self._result
         async with AsyncExitStack() as stack:
-            engines = [await stack.enter_async_context(ApiServer(ranks).serving()) for ranks in self._engines]
+            servers = [ApiServer(run.cell, ranks) for ranks in self._engines]
+            engines = [await stack.enter_async_context(server.serving()) for server in servers]
             session = await stack.enter_async_context(ClientSession(connector=TCPConnector(limit=0, force_close=True)))
             pool = Pool(engines[: len(self._first_ranks) // self._ranks_per_engine], self._ranks_per_engine)
             gateways = Gateways(run, pool.engines)
@@ -129,7 +131,8 @@ class Measurement:
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._abort, gateways)
 
             await gateways.start(len(self._first_ranks) if run.has_events else 0)
-            copies = Copies(await self._start_callers(gateways, session, pool))
+            # A route passes the store, so it is too late for the rest of its burst.
+            copies = Copies(await self._start_callers(gateways, session, pool), run.cell.traffic == "bursts")
             self._cpu.watch("kvatlas", *gateways.servers)
             await asyncio.sleep(SETTLE_SECONDS)
             result.trusts_at_start = await asyncio.to_thread(gateways.trusts)
@@ -145,13 +148,21 @@ class Measurement:
                 if run.cell.has("restarts"):
                     await asyncio.sleep(FIRST_RESTART_SECONDS)
                     await gateways.restart_in_turn()
+                if run.has_outage:
+                    await self._outage.begin_later(gateways)
 
             result.requests_by_copy = copies.requests
+            if run.routing == "go-example":
+                result.warnings = [line for proxy in self._proxies for line in proxy.log.read_text().splitlines()]
+            if run.has_outage:
+                result.outage.scorer_states = await asyncio.to_thread(gateways.scorer_states)
+                return
+
             result.requests_after_restarts = [sum(at > end for at in self._sent_at) for end in gateways.restarted_at]
             result.trusts_at_end = await asyncio.to_thread(gateways.trusts)
 
             # The other callers count the predictions that they get.
-            if run.routing in ("events", "envoy"):
+            if run.routing in ("events", "envoy") and run.has_events:
                 # The last decisions get their results after their responses have ended.
                 await asyncio.sleep(SETTLE_SECONDS)
                 await asyncio.to_thread(gateways.count_predictions, result.predictions)
@@ -170,6 +181,8 @@ class Measurement:
                 for number in numbers:
                     self._proxies.append(start_envoy(run, number, gateways.ports.take(), gateways.ext_proc))
                 self._cpu.watch("envoy", *self._proxies)
+            case "go-example":
+                self._proxies.extend(start_go_example(run, number, gateways, pool) for number in numbers)
             case "scheduler":
                 self._proxies.extend(start_scheduler(run, number, gateways, pool) for number in numbers)
             case _:
@@ -201,15 +214,13 @@ class Measurement:
         async def send(chat: Chat) -> None:
             sent_at = now()
             self._sent_at.append(sent_at)
-            is_during_outage = self._llm_d and self._llm_d.has_outage_begun
+            is_during_outage = self._outage.has_begun
             try:
-                ttft = await caller.send(chat) - sent_at
-                ttfts.append(ttft)
+                ttfts.append(await caller.send(chat) - sent_at)
                 response_times.append(now() - sent_at)
-                if is_during_outage:
-                    result.outage_ttfts.append(ttft)
             except Failure as failure:
                 result.failed_requests.append(str(failure))
+            self._outage.count(chat, is_during_outage)
 
         lag = LagMeter()
         metering = asyncio.create_task(lag.run())

@@ -1,4 +1,4 @@
-"""Reverse proxies of other makers that call KVAtlas: Envoy, and the scheduler of `--scheduler`."""
+"""Reverse proxies that call KVAtlas: Envoy, the Go example, and the scheduler of `--scheduler`."""
 
 import os
 import shlex
@@ -27,7 +27,7 @@ class Proxy:
 
     def __init__(self, command: list[str], address: str, log: Path) -> None:
         self.address = address
-        self._log = log
+        self.log = log
 
         # The suite's own PYTHONPATH has vLLM's packages.
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
@@ -40,7 +40,7 @@ class Proxy:
         return self._process.pid if self._process.poll() is None else None
 
     async def wait_until_listening(self) -> None:
-        await wait_until(f"a listener on {self.address}. The log is {self._log}", self._is_listening)
+        await wait_until(f"a listener on {self.address}. The log is {self.log}", self._is_listening)
 
     def stop(self) -> None:
         with suppress(ProcessLookupError):
@@ -49,7 +49,7 @@ class Proxy:
 
     def _is_listening(self) -> bool:
         if self._process.poll() is not None:
-            raise Failure(f"the proxy has ended. Its log is {self._log}")
+            raise Failure(f"the proxy has ended. Its log is {self.log}")
 
         return is_listening(self.address)
 
@@ -77,6 +77,13 @@ def start_envoy(run: Run, number: int, address: str, picker: str) -> Proxy:
 def socket_address(address: str) -> str:
     host, port = address.split(":")
     return f"{{address: {host}, port_value: {port}}}"
+
+
+def start_go_example(run: Run, number: int, gateways: Gateways, pool: Pool) -> Proxy:
+    address = gateways.ports.take()
+    flags = [f"-listen={address}", f"-scorers={gateways.grpc}", "-insecure", f"-timeout={500 * run.slowdown}ms"]
+    command = [str(run.schedulers.go_example), *flags, *pool.rank_names]
+    return Proxy(command, address, run.folder / f"go-example-{number}.log")
 
 
 def start_scheduler(run: Run, number: int, gateways: Gateways, pool: Pool) -> Proxy:

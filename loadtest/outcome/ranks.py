@@ -6,12 +6,13 @@ import time
 from collections import Counter
 from dataclasses import dataclass, field
 
-from vllm.distributed.kv_events import BlockRemoved, ZmqEventPublisher
+from vllm.distributed.kv_events import BlockRemoved, BlockStored, ZmqEventPublisher
 from vllm.v1.engine import EngineCoreOutput
 
 from clock import now
 from cores import Core, Step
 from play_layout import MODEL
+from prompts import Prompt
 from recordings import Json
 from results import Work
 
@@ -58,6 +59,8 @@ class Rank:
         self.number = number
         self.host = host
         self.work = Work()
+        # A reply is unique, so it tells which rank has served a request.
+        self.replies: set[tuple[int, ...]] = set()
         # By the names of vLLM's metrics. As in vLLM, they change at the end of a step.
         self._counts: Counter[str] = Counter()
         self._gauges: dict[str, float] = {}
@@ -76,11 +79,12 @@ class Rank:
     def open_requests(self) -> int:
         return len(self._open)
 
-    def generate(self, prompt: list[int], reply: list[int], is_transferred: bool = False) -> Generation:
+    def generate(self, prompt: Prompt, reply: list[int], is_transferred: bool = False) -> Generation:
         name = next(self._names)
         self.core.add(name, prompt, reply, is_transferred)
         self.work.transferred_requests += is_transferred
-        self._open[name] = Generation(len(prompt))
+        self._open[name] = Generation(len(prompt.tokens))
+        self.replies.add(tuple(reply))
         self._has_work.set()
         return self._open[name]
 
@@ -122,6 +126,8 @@ class Rank:
         for batch in step.batches:
             removals = [event for event in batch.events if isinstance(event, BlockRemoved) and event.medium == "GPU"]
             self.work.evicted_blocks += sum(len(event.block_hashes) for event in removals)
+            stores = [event for event in batch.events if isinstance(event, BlockStored)]
+            self.work.picture_blocks += sum(bool(keys) for event in stores for keys in event.extra_keys or [])
             if self._publisher:
                 batch.ts = time.time()
                 self._publisher.publish(batch)

@@ -10,7 +10,9 @@ from prompts import TOKENIZER, prompt_parts
 
 async def render_chat(request: web.Request) -> web.Response:
     """Tokenizes the whole chat, as vLLM does. Calls run in parallel, because llm-d spreads them over the engines."""
-    prompt = "".join(prompt_parts((await request.json())["messages"]))
+    parts = prompt_parts((await request.json())["messages"])
+    # No cell with pictures has this renderer.
+    prompt = "".join(part for part in parts if isinstance(part, str))
     # Only the methods for batches release Python's lock.
     [encoding] = await asyncio.to_thread(TOKENIZER.encode_batch_fast, [prompt])
     return web.json_response({"token_ids": encoding.ids})

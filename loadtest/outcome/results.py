@@ -30,6 +30,10 @@ class Work:
     transferred_requests: int = 0
     # Of KV events, which the replay has lost under traffic.
     expired_messages: int = 0
+    # Stored blocks whose hash covers a picture.
+    picture_blocks: int = 0
+    # Calls of the render route.
+    rendered_prompts: int = 0
 
 
 @dataclass
@@ -56,6 +60,17 @@ class Join:
 
 
 @dataclass
+class Outage:
+    # Those that were sent after its beginning.
+    requests: int = 0
+    # Those of them that followed a request of their conversation, and how many reached that request's rank.
+    later_turns: int = 0
+    kept_turns: int = 0
+    # At the traffic's end, the `state` of each scorer that answered.
+    scorer_states: list[str] = field(default_factory=list)
+
+
+@dataclass
 class Routers:
     """What the suite has seen of llm-d's routers."""
 
@@ -65,6 +80,10 @@ class Routers:
     missed_probes: int = 0
     # Under traffic, of the renderer or of `Score`.
     failed_calls: int = 0
+    # Requests whose match the plugin took from KV events.
+    event_matches: int = 0
+    # Those that had published their load in Redis at the traffic's end.
+    sharing_routers: int = 0
     # How much later than planned a new router could take requests.
     start_delay_seconds: float = 0
     # In real seconds, from the scorers' readiness after an outage until the router had matches again.
@@ -85,17 +104,16 @@ class Result:
     requests_after_restarts: list[int] = field(default_factory=list)
     requests_by_copy: list[int] = field(default_factory=list)
     join: Join | None = None
+    outage: Outage = field(default_factory=Outage)
     routers: Routers = field(default_factory=Routers)
     # Under traffic, by program.
     cpu_seconds: dict[str, float] = field(default_factory=dict)
     predictions: Predictions = field(default_factory=Predictions)
-    # The example logs one for each failed call of `Score`.
+    # An example logs one when a call of KVAtlas fails.
     warnings: list[str] = field(default_factory=list)
     trusts_at_start: list[str] = field(default_factory=list)
     trusts_at_end: list[str] = field(default_factory=list)
     ttft_seconds: float = 0
-    # Of the requests that were sent during an outage of scorers.
-    outage_ttfts: list[float] = field(default_factory=list)
     response_seconds: float = 0
     mean_lag_seconds: float = 0
     longest_lag_seconds: float = 0
@@ -123,7 +141,7 @@ class Run:
 
     @property
     def has_events(self) -> bool:
-        return self.routing == "events" or self.has_caller
+        return (self.routing == "events" or self.has_caller) and not self.cell.has("without-events")
 
     @property
     def is_real_time(self) -> bool:
@@ -136,6 +154,11 @@ class Run:
     @property
     def has_caller(self) -> bool:
         return self.routing in self.cell.callers
+
+    @property
+    def has_outage(self) -> bool:
+        """The references of a cell with an outage route undisturbed."""
+        return bool(self.cell.outage and self.kvatlas) or (self.cell.has("no-scorer") and self.has_caller)
 
     @property
     def copies(self) -> int:
@@ -157,6 +180,7 @@ class Run:
         fields["ranks"] = [Work(**rank) for rank in fields["ranks"]]
         fields["predictions"] = Predictions(**fields["predictions"])
         fields["join"] = Join(**fields["join"]) if fields["join"] else None
+        fields["outage"] = Outage(**fields["outage"])
         fields["routers"] = Routers(**fields["routers"])
         return Result(**fields)
 
@@ -176,7 +200,7 @@ class Plan:
     seeds: list[int]
     slowdowns: list[int]
     schedulers: Schedulers
-    # Leaves out the references that only the gateway is held against.
+    # Leaves out the references that no caller is held against.
     callers_only: bool
 
     def runs(self, cell: Cell, seed: int) -> dict[str, Run]:
@@ -192,12 +216,13 @@ class Plan:
         if self.schedulers.llm_d:
             programs = {"llm-d-kvatlas": self.kvatlas, "envoy": self.kvatlas}
             runs = {name: run(name, programs.get(name), slowdown) for name in cell.callers}
-            # The suite's own balancer cannot disaggregate, and an outage has `llm-d-load` as its reference.
-            return runs if cell.has("disaggregated") or cell.outage else runs | {"load": run("load")}
+            # The suite's own balancer cannot disaggregate, and does not wait for an engine's tokens.
+            lacks_load = self.callers_only or cell.outage or cell.has("disaggregated") or cell.has("slow-tokens")
+            return runs if lacks_load else runs | {"load": run("load")}
 
-        runs = {name: run(name, self.kvatlas, slowdown) for name in ("events", *cell.callers)}
+        runs = {name: run(name, self.kvatlas, slowdown) for name in (cell.gateway, *cell.callers)}
         runs["load"] = run("load")
-        if self.callers_only:
+        if self.callers_only or cell.has("without-events"):
             return runs
 
         runs["no-events"] = run("no-events", self.kvatlas, slowdown)

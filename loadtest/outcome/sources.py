@@ -13,18 +13,21 @@ from install import ENVOY, REPOSITORY
 
 CLIENT = REPOSITORY / "proto/python"
 EXAMPLE = CLIENT / "examples/scheduler.py"
+GO_MODULE = REPOSITORY / "proto/go"
 ENVOY_GUIDE = REPOSITORY / "docs/guides/deploy/envoy.md"
 
 # A change to one of these files makes all kept results obsolete.
 MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/cpu_time
-    outcome/gateways outcome/measure outcome/prompts outcome/ranks record/layouts record/vllm_engine
-    record/vllm_worker""".split()
+    outcome/gateways outcome/measure outcome/outages outcome/pictures outcome/prompts outcome/ranks record/layouts
+    record/vllm_engine record/vllm_worker""".split()
 LLM_D_CODE = "outcome/llm_d_config outcome/llm_d_routers outcome/llm_d_run outcome/proxies outcome/renderer".split()
 
 
 @dataclass(frozen=True)
 class Schedulers:
     example: Path
+    # The program, which exists only if a cell has that caller.
+    go_example: Path
     # That of `--scheduler`, with its placeholders. It may be empty.
     command: str
     # The program of `--llm-d`.
@@ -42,6 +45,8 @@ def caller_digest(caller: str, schedulers: Schedulers) -> str:
     match caller:
         case "example":
             parts = [code_digest("outcome/example"), file_digest(schedulers.example), *client]
+        case "go-example":
+            parts = [code_digest("outcome/proxies"), file_digest(schedulers.go_example)]
         case "pick":
             parts = [code_digest("outcome/picks"), *client]
         case "envoy":

@@ -13,6 +13,8 @@ NEAR_PINNED = 1.10
 CLEAR_GAIN = 0.9
 # The most that a caller may cost, as a multiple of the gateway.
 NEAR_GATEWAY = 1.10
+# Of the later turns, without a scorer.
+KEPT_SHARE_MIN = 0.95
 
 
 class Means:
@@ -44,15 +46,15 @@ class Means:
 class Row(Means):
     @property
     def is_ok(self) -> bool:
-        return all(self.verdict(routing) == "ok" for routing in ("events", *self.cell.callers))
+        return all(self.verdict(routing) == "ok" for routing in (self.cell.gateway, *self.cell.callers))
 
     def verdict(self, routing: str) -> str:
-        """Of `events` or a caller. A caller's flaws do not count against another routing."""
-        if routing == "events":
+        """Of the gateway or a caller. A caller's flaws do not count against another routing."""
+        if routing == self.cell.gateway:
             columns = [column for column in self.flaws if column not in self.cell.callers]
             missed_limits = self._missed_by_gateway()
         else:
-            columns = [routing, "events", "load"]
+            columns = [routing, self.cell.gateway, "load"]
             missed_limits = self._missed_by_caller(routing)
 
         if any(self.flaws[column] for column in columns):
@@ -60,17 +62,28 @@ class Row(Means):
         missed = ", ".join(missed_limits)
         return f"FAILED: {missed}" if missed else "ok"
 
+    def kept_share(self, caller: str) -> float:
+        outages = [result.outage for result in self.results[caller]]
+        return sum(outage.kept_turns for outage in outages) / max(1, sum(outage.later_turns for outage in outages))
+
     def _missed_by_caller(self, caller: str) -> Iterator[str]:
-        if self.tokens[caller] > NEAR_GATEWAY * self.tokens["events"]:
+        if self.cell.has("no-scorer"):
+            if any(result.failed_requests for result in self.results[caller]):
+                yield "failed requests"
+            if self.kept_share(caller) < KEPT_SHARE_MIN:
+                yield f"kept turns < {KEPT_SHARE_MIN:.0%}"
+            return
+
+        if self.tokens[caller] > NEAR_GATEWAY * self.tokens[self.cell.gateway]:
             yield f"tokens > {NEAR_GATEWAY:.2f}"
-        if self.seconds[caller] > NEAR_GATEWAY * self.seconds["events"]:
+        if self.seconds[caller] > NEAR_GATEWAY * self.seconds[self.cell.gateway]:
             yield f"time > {NEAR_GATEWAY:.2f}"
         if self.seconds[caller] > NO_WORSE * self.seconds["load"]:
             yield f"time by load > {NO_WORSE:.2f}"
 
     def _missed_by_gateway(self) -> Iterator[str]:
-        # With `--callers-only`, the gateway is a mere reference.
-        if "no-events" not in self.tokens:
+        # With `--callers-only` or `without-events`, the gateway is a mere reference.
+        if not {"events", "no-events"} <= self.tokens.keys():
             return
 
         # Only events show what another scheduler has cached. Estimates survive restarts, because the store has them.
@@ -99,21 +112,21 @@ def gateway_table(rows: list[Row], has_baseline: bool) -> str:
         thousands = {column: tokens / 1000 for column, tokens in row.tokens.items()}
         figures = [figure(thousands, column, 0) for column in columns]
         figures += [figure(row.seconds, column, 2) for column in timed_columns]
-        lines.append([row.cell.name, *figures, str(row.slowdown), row.verdict("events")])
+        lines.append([row.cell.name, *figures, str(row.slowdown), row.verdict(row.cell.gateway)])
 
     legend = "Thousands of computed tokens, and mean response times. In brackets: events divided by that reference."
     return markdown(legend, lines)
 
 
 def caller_table(rows: list[Row]) -> str:
-    figure_headings = ["tokens", "/ events", "TTFT, s", "/ events", "response, s", "/ events", "/ load"]
+    figure_headings = ["tokens", "/ gateway", "TTFT, s", "/ gateway", "response, s", "/ gateway", "/ load", "kept"]
     lines = [["cell", "caller", *figure_headings, "exact", "too high", "too low", "slowdown", "verdict"]]
     for row in rows:
-        for caller in ("events", *row.cell.callers):
+        for caller in (row.cell.gateway, *row.cell.callers):
             figures = caller_figures(row, caller) if caller in row.tokens else ["-"] * len(figure_headings)
             shares = prediction_shares([result.predictions for result in row.results.get(caller, [])])
             # The other table judges the gateway.
-            verdict = "" if caller == "events" else row.verdict(caller)
+            verdict = "" if caller == row.cell.gateway else row.verdict(caller)
             lines.append([row.cell.name, caller, *figures, *shares, str(row.slowdown), verdict])
 
     legend = "Each way of calling: thousands of computed tokens, mean times, and the predicted hits."
@@ -124,10 +137,12 @@ def caller_figures(row: Row, caller: str) -> list[str]:
     def ratio(values: dict[str, float], reference: str) -> str:
         return f"{values[caller] / values[reference]:.3f}" if reference in values else "-"
 
-    tokens = [f"{row.tokens[caller] / 1000:,.0f}", ratio(row.tokens, "events")]
-    ttft = [f"{row.ttft_seconds[caller]:.3f}", ratio(row.ttft_seconds, "events")]
-    response = [f"{row.seconds[caller]:.2f}", ratio(row.seconds, "events"), ratio(row.seconds, "load")]
-    return [*tokens, *ttft, *response]
+    gateway = row.cell.gateway
+    tokens = [f"{row.tokens[caller] / 1000:,.0f}", ratio(row.tokens, gateway)]
+    ttft = [f"{row.ttft_seconds[caller]:.3f}", ratio(row.ttft_seconds, gateway)]
+    response = [f"{row.seconds[caller]:.2f}", ratio(row.seconds, gateway), ratio(row.seconds, "load")]
+    kept = f"{row.kept_share(caller):.1%}" if row.cell.has("no-scorer") and caller != gateway else "-"
+    return [*tokens, *ttft, *response, kept]
 
 
 def prediction_shares(by_seed: list[Predictions]) -> list[str]:

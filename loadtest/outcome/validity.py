@@ -11,6 +11,8 @@ SHARE_AFTER_RESTARTS_MIN = 0.1
 SHARE_AROUND_JOIN_MIN = 0.05
 JOIN_DELAY_SECONDS_MAX = 3
 ROUTER_DELAY_SECONDS_MAX = 1
+# Of the requests, with `engine-tokens`.
+RENDERED_SHARE_MIN = 0.9
 
 
 def flaws(run: Run) -> Iterator[str]:
@@ -26,12 +28,12 @@ def flaws(run: Run) -> Iterator[str]:
     served = sum(rank.requests - rank.transferred_requests for rank in result.ranks)
     if result.failed_requests:
         # In an outage, they are what the cell measures.
-        if not (run.cell.outage and run.kvatlas):
+        if not run.has_outage:
             yield f"{len(result.failed_requests)} requests failed. {result.failed_requests[0]}"
     elif served != result.requests:
         yield f"{result.requests} requests were sent, but the engines served {served}"
 
-    if result.warnings:
+    if result.warnings and not run.has_outage:
         yield f"the example logged {len(result.warnings)} warnings. {result.warnings[0]}"
 
     if run.cell.has("joining"):
@@ -42,6 +44,8 @@ def flaws(run: Run) -> Iterator[str]:
         yield from idle_conditions(run, result)
     if run.has_llm_d:
         yield from llm_d_flaws(run, result)
+    if run.has_outage:
+        yield from outage_flaws(run, result)
 
 
 def join_flaws(run: Run, result: Result) -> Iterator[str]:
@@ -69,8 +73,9 @@ def join_flaws(run: Run, result: Result) -> Iterator[str]:
 def index_flaws(run: Run, result: Result) -> Iterator[str]:
     """A trust that falls under traffic is the program's doing, and counts through the computed tokens."""
     expected = len(result.ranks) if run.has_events else 0
-    if len(result.trusts_at_end) != expected:
-        yield f"the index has events of {len(result.trusts_at_end)} ranks instead of {expected}"
+    trusts = result.trusts_at_start if run.cell.has("no-scorer") else result.trusts_at_end
+    if len(trusts) != expected:
+        yield f"the index has events of {len(trusts)} ranks instead of {expected}"
 
     if run.cell.has("warm"):
         if "exact" in result.trusts_at_start:
@@ -96,12 +101,31 @@ def llm_d_flaws(run: Run, result: Result) -> Iterator[str]:
 
     if cell.has("disaggregated") and not any(rank.transferred_requests for rank in result.ranks):
         yield "no request was disaggregated"
+    if cell.shares_load and routers.sharing_routers != 2:
+        yield f"{routers.sharing_routers} of two routers shared their load"
 
-    outage_requests = len(result.outage_ttfts) + len(result.failed_requests)
-    if cell.outage and outage_requests < SHARE_AFTER_RESTARTS_MIN * result.requests:
-        yield f"only {outage_requests} requests were sent during the outage"
-    if cell.loses_all_scorers and run.kvatlas and not routers.failed_calls:
-        yield "no call of the scorers failed"
+    rendered = sum(rank.rendered_prompts for rank in result.ranks)
+    if run.kvatlas and cell.has("engine-tokens") and rendered < RENDERED_SHARE_MIN * result.requests:
+        yield f"the engines tokenized only {rendered} of {result.requests} prompts for the scorer"
+    if run.kvatlas and cell.has("slow-tokens") and not rendered:
+        yield "the scorer asked no engine for tokens"
+    if routers.event_matches and not cell.can_follow_events:
+        yield f"{routers.event_matches} requests had a match from KV events"
+
+
+def outage_flaws(run: Run, result: Result) -> Iterator[str]:
+    cell, outage = run.cell, result.outage
+    if outage.requests < SHARE_AFTER_RESTARTS_MIN * result.requests:
+        yield f"only {outage.requests} requests were sent during the outage"
+    if cell.has("no-scorer") and not outage.later_turns:
+        yield "no conversation went on during the outage"
+
+    if cell.has("no-majority"):
+        expected = ["stale", "stale"]
+    else:
+        expected = [] if cell.loses_all_scorers or cell.has("no-scorer") else ["live"]
+    if outage.scorer_states != expected:
+        yield f"the scorers that answered during the outage were {outage.scorer_states} instead of {expected}"
 
 
 def idle_conditions(run: Run, result: Result) -> Iterator[str]:
@@ -109,6 +133,8 @@ def idle_conditions(run: Run, result: Result) -> Iterator[str]:
     evicted = sum(rank.evicted_blocks for rank in ranks)
     if cell.has("overflow") and evicted < EVICTED_SHARE_MIN * result.cache_blocks:
         yield f"the caches evicted only {evicted} of {result.cache_blocks} blocks"
+    if cell.traffic == "pictures" and not any(rank.picture_blocks for rank in ranks):
+        yield "no block's hash covered a picture"
     if cell.has("cpu-tier") and not any(rank.tier_hit_tokens for rank in ranks):
         yield "the CPU tiers had no hit"
     if cell.has("ranks") and not all(any(rank.requests for rank in ranks[number::2]) for number in (0, 1)):
