@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "kvatlas/v1/routes.proto",
     "kvatlas/v1/store.proto",
     "kvatlas/v1/store_admin.proto",
+    "kvatlas/v1/ticket.proto",
     "indexer/v1/indexer.proto",
     "kv_indexer/v1/kv_indexer.proto",
 ];
@@ -26,7 +27,7 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
 const READ_JSON: &str = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
 
 /// Answers that HTTP and the commands write in JSON, with every field under its own name.
-const ANSWERS: [&str; 25] = [
+const ANSWERS: [&str; 28] = [
     "PickResponse",
     "PickedEndpoint",
     "PickError",
@@ -52,18 +53,18 @@ const ANSWERS: [&str; 25] = [
     "ModelInfo",
     "ModelRendering",
     "PromptRendering",
+    "ScoreError",
+    "PrefixTrace",
+    "RouteReportResponse",
 ];
 
 /// The exceptions, by their serde attribute. The functions are in `src/json.rs`.
-const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
+const ANSWER_FIELDS: [(&str, &[&str]); 15] = [
     (
         "skip",
         &[
             "ScoreResponse.block_size",
             "ScoreResponse.error",
-            "ScoreResponse.no_tokens",
-            "ScoreResponse.by_text",
-            "ScoreResponse.trace",
             "Space.lookahead",
             "Space.group",
             "Space.anchor",
@@ -81,6 +82,12 @@ const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
             "ScoreResponse.token_ids",
             "ScoreResponse.route_keys",
             "ScoreResponse.prompt_blocks",
+            "ScoreResponse.ticket",
+            "ScoreResponse.estimated_prompt_tokens",
+            "ScoreResponse.no_tokens",
+            "ScoreResponse.trace",
+            "EndpointScore.estimated_tokens",
+            "EndpointScore.estimated_blocks",
             "ListEndpointsResponse.stores",
             "StatsResponse.stores",
             "ModelInfo.tokenizer_error",
@@ -127,6 +134,14 @@ const ANSWER_FIELDS: [(&str, &[&str]); 13] = [
     (
         r#"serialize_with = "crate::json::hexadecimal""#,
         &["Space.scope"],
+    ),
+    (
+        r#"serialize_with = "crate::json::optional_key""#,
+        &["PrefixTrace.last_held_key"],
+    ),
+    (
+        r#"serialize_with = "crate::json::obstacle""#,
+        &["PrefixTrace.obstacle"],
     ),
     (
         r#"serialize_with = "crate::json::keys""#,
@@ -237,6 +252,7 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .field_attribute(".kvatlas.v1.RequestTokens.estimated", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.exact", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.learning", "#[serde(default)]")
+        .field_attribute(".kvatlas.v1.Decision.is_reported", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.has_exact_events", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.several_samples", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.trace", "#[serde(skip)]")
@@ -278,7 +294,6 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.RaftCall")
         .bytes(".kvatlas.v1.RaftReply")
         .bytes(".kvatlas.v1.RaftSnapshotPiece")
-        .bytes(".kvatlas.v1.ReportDecisionsRequest")
         .bytes(".kvatlas.v1.SharedReadings")
         .bytes(".kvatlas.v1.ProcessMessage")
         .bytes(".kvatlas.v1.RelayRequest")
@@ -287,6 +302,7 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.Envelope")
         .bytes(".kvatlas.v1.PickerNews")
         .bytes(".kvatlas.v1.Decision.marks")
+        .bytes(".kvatlas.v1.ScoreTicket.marks")
 }
 
 /// A batch is decoded within a limit on memory, and deltas and token ids by faster decoders.

@@ -249,8 +249,7 @@ impl LiveViewHub {
         drop(state);
 
         if !message.decisions.is_empty() {
-            let decisions = message.decisions;
-            match (v1::ReportDecisionsRequest { decisions }).decoded() {
+            match v1::Decision::decode_all(message.decisions) {
                 Ok(decisions) => (self.take_decisions)(decisions),
                 Err(failure) => tracing::debug!(%failure, "decisions were not taken"),
             }

@@ -24,6 +24,9 @@ use crate::{LiveViewHub, ScorerAddresses, ScorerChannel, StatusSections};
 /// Messages of all scorers that wait for the [`PickerUpdateExchange`]. Beyond this the streams are not read.
 const EVENTS_MAX: usize = 256;
 
+/// The decisions of one message. They have at most 1 MiB.
+const DECISIONS_MAX: usize = 250;
+
 /// One process in the live view. It leaves when it is dropped.
 #[derive(Debug)]
 pub struct LiveViewMember {
@@ -165,21 +168,25 @@ impl LiveViewMember {
         Some(link.scorer_started_at_ms)
     }
 
-    /// Sends encoded decisions to the scorer with this name. Returns false if it has no stream.
-    pub fn report(&self, scorer: &str, decisions: &[Bytes]) -> bool {
+    /// Whether any scorer would get a [`report`](Self::report).
+    #[must_use]
+    pub fn is_joined(&self) -> bool {
         let links = self.shared.links.lock();
-        let Some(slot) = links.get(scorer) else {
-            return false;
-        };
-        let Some(link) = &slot.link else {
-            return slot.state == ScorerLinkState::Duplicate;
-        };
+        links.values().any(|slot| slot.link.is_some())
+    }
 
-        link.send(v1::ProcessMessage {
-            decisions: decisions.to_vec(),
-            ..v1::ProcessMessage::default()
-        });
-        true
+    /// Sends encoded decisions to every joined scorer, except for the one whose hub has them already.
+    pub fn report(&self, decisions: &[Bytes], except: Option<&LiveViewHub>) {
+        let links = self.shared.links.lock();
+        let joined = links.values().filter_map(|slot| slot.link.as_ref());
+        for link in joined.filter(|link| except.is_none_or(|hub| hub.id != link.scorer)) {
+            for batch in decisions.chunks(DECISIONS_MAX) {
+                link.send(v1::ProcessMessage {
+                    decisions: batch.to_vec(),
+                    ..v1::ProcessMessage::default()
+                });
+            }
+        }
     }
 
     /// Makes the process a picker of `group`. Only the first call returns the exchange.

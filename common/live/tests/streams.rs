@@ -193,9 +193,7 @@ async fn two_addresses_of_one_scorer_get_one_stream_and_one_report() {
             request_id: id.to_owned(),
             ..v1::Decision::default()
         };
-        for way in &ways {
-            assert!(member.report(&way.address.to_string(), &[decision.encoded()]));
-        }
+        member.report(&[decision.encoded()], None);
     }
 
     // A stream keeps its order, so a copy of the first report would come before the last report.

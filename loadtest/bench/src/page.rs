@@ -6,15 +6,16 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use common_live::{LiveViewMember, ScorerAddresses};
 use loadtest_engines::{Feed, Prompt, payload};
 use loadtest_testbed::{Port, eventually};
-use proto_api::v1::routes_client::RoutesClient;
-use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult, ReportDecisionsRequest};
+use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
 use simulator::unix_time;
 use tempfile::tempdir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::Report;
 use crate::publishers::now_micros;
@@ -97,8 +98,19 @@ async fn engine(subscriber: &str, number: usize) -> Result<Feed> {
 
 /// Reports made-up decisions, as pickers would.
 async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<()> {
-    let url = deployment.scorer().url(Port::Grpc);
-    let mut routes = RoutesClient::connect(url).await?;
+    let scorers = [deployment.scorer().url(Port::Grpc).replace("http://", "")];
+    let stop = CancellationToken::new();
+    let scorers = ScorerAddresses::follow(&scorers, Default::default(), None, stop.clone());
+    let member = LiveViewMember::start("picker".to_owned(), None, Some(scorers));
+    let joining = async {
+        while !member.is_joined() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(10), joining)
+        .await
+        .context("a stream to the scorer")?;
+
     let address = |at: usize| engines[at % engines.len()].address.clone();
     let decisions = (1..200_usize).map(|number| {
         let prompt_tokens = 4000 + (number * 7919 % 9000) as u32;
@@ -135,10 +147,9 @@ async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<(
         };
         decision.encoded()
     });
-    let decisions = decisions.collect();
-    routes
-        .report_decisions(ReportDecisionsRequest { decisions })
-        .await?;
+    member.report(&decisions.collect::<Vec<_>>(), None);
+    member.leave().await;
+    stop.cancel();
     Ok(())
 }
 

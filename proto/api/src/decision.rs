@@ -2,6 +2,7 @@
 
 mod completeness;
 pub(crate) mod conversation;
+pub(crate) mod fallback;
 mod tokens;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ pub trait DecisionCounter: std::fmt::Debug + Send + Sync {
 }
 
 impl v1::Decision {
-    /// The encoding that [`v1::ReportDecisionsRequest`] carries.
+    /// The encoding that [`v1::ProcessMessage`] carries.
     #[must_use]
     pub fn encoded(&self) -> Bytes {
         self.encode_to_vec().into()
@@ -26,6 +27,11 @@ impl v1::Decision {
     #[must_use]
     pub fn decoded(encoded: &[u8]) -> Option<Self> {
         Self::decode(encoded).ok()
+    }
+
+    /// Fails if any decision is too large or malformed.
+    pub fn decode_all(encoded: Vec<Bytes>) -> Result<Vec<Self>, Failure> {
+        encoded.into_iter().map(decode).collect()
     }
 
     /// Empty if no scorer has traced the prompt.
@@ -43,10 +49,15 @@ impl v1::PrefixTrace {
     }
 }
 
-impl v1::ReportDecisionsRequest {
-    /// Fails if any decision is too large or malformed.
-    pub fn decoded(self) -> Result<Vec<v1::Decision>, Failure> {
-        self.decisions.into_iter().map(decode).collect()
+impl v1::ScoreTicket {
+    #[must_use]
+    pub fn encoded(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+
+    #[must_use]
+    pub fn decoded(encoded: Bytes) -> Option<Self> {
+        Self::decode(encoded).ok()
     }
 }
 
@@ -83,10 +94,7 @@ mod tests {
 
     #[test]
     fn decision_report_round_trips_and_refuses_oversized_or_invalid_input() {
-        let report = |decision: &v1::Decision| {
-            let decisions = vec![decision.encoded()];
-            v1::ReportDecisionsRequest { decisions }.decoded()
-        };
+        let report = |decision: &v1::Decision| v1::Decision::decode_all(vec![decision.encoded()]);
 
         let mut decision = v1::Decision {
             number: 7,
@@ -105,7 +113,7 @@ mod tests {
         assert_eq!(report(&long).unwrap_err().kind, FailureKind::TooLarge);
 
         let decisions = vec![Bytes::from_static(b"no decision")];
-        let refused = v1::ReportDecisionsRequest { decisions }.decoded();
+        let refused = v1::Decision::decode_all(decisions);
         assert_eq!(refused.unwrap_err().kind, FailureKind::InvalidArgument);
     }
 }

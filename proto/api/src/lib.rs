@@ -21,8 +21,10 @@ mod store;
 
 pub use decision::DecisionCounter;
 pub use decision::conversation::{
-    conversation_label, label_of_conversation_id, label_of_conversation_opening,
+    conversation_label, label_of_conversation_id, label_of_conversation_name,
+    label_of_conversation_opening,
 };
+pub use decision::fallback::FallbackReason;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
 pub use marks::{PromptCheckpoint, PromptPart};

@@ -68,7 +68,10 @@ pub const ROUTE_LIFETIME_MS: u32 = 60_000;
 /// Keys of estimated routes that are remembered for one endpoint.
 pub const ROUTE_CAPACITY: u32 = 1 << 20;
 
-/// One `RecordRouteRequest`, in bytes.
+/// Reports of one `RouteReportRequest`.
+pub const ROUTE_REPORTS: usize = 1024;
+
+/// One `RecordRouteRequest` or `RouteReportRequest`, in bytes.
 pub const ROUTE_MESSAGE_BYTES: usize = 1 << 20;
 
 /// One reported decision, in bytes.

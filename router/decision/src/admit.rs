@@ -37,10 +37,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use router_cost::ConversationToAdmit;
+use common_openai::{BYTES_PER_TOKEN, BodyDecoder, PromptHashes, Refused};
+use router_cost::{ConversationHash, ConversationToAdmit};
 use router_discovery::Strategy;
 use router_monitor::{Engines, PoolSnapshot, PromptProfile};
-use router_openai::{BodyDecoder, Refused};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -51,10 +51,8 @@ use self::topic::QueueTopic;
 use crate::memory::PickerMemory;
 use crate::memory::tenants::TenantPermit;
 use crate::objective::{ObjectiveRules, TtftObjective};
-use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{
-    BYTES_PER_TOKEN, BodyParseDepth, ParsedRequest, Requirements, computes_nothing,
-};
+use crate::request::prompt_hashes::{hash_of_request, hash_prompt};
+use crate::request::{BodyParseDepth, ParsedRequest, Requirements, computes_nothing};
 use crate::updates::{LiveViewTopic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
@@ -227,8 +225,8 @@ impl Admitter {
         let entered = self.queue.enter_new_context(
             entry,
             new_context,
-            hashes.of_request(),
-            hashes.conversation,
+            hash_of_request(hashes),
+            hashes.conversation.map(ConversationHash),
             without_room,
         )?;
         let Some(handle) = entered else {
@@ -366,7 +364,7 @@ impl Admitter {
     /// Reads the rest, once the request may go on.
     async fn complete(&self, request: &mut AdmittedRequest<'_>) {
         if !matches!(request.strategy(), Strategy::LoadOnly) {
-            request.hashes = PromptHashes::of(&request.route, &request.parsed);
+            request.hashes = hash_prompt(&request.route, &request.parsed);
         }
         request.may_fetch = self.is_fetch_enabled && request.parsed.may_fetch().await;
         request.has_kv_transfer = request.parsed.has_kv_transfer().await;

@@ -24,9 +24,9 @@ mod ranks;
 
 use std::sync::Arc;
 
+use common_openai::{RESERVE, Refused, RefusedKind};
 use router_cost::{ConversationToAdmit, Policy, WaitLimit};
 use router_monitor::{Engine, Path};
-use router_openai::{RESERVE, Refused, RefusedKind};
 
 use self::comparison::Comparison;
 use self::prefill::DisaggregatedPrefillRules;

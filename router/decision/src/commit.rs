@@ -16,9 +16,9 @@ mod routes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{RefusedKind, truncated};
 use router_cost::{COMPARED_WHOLE_MAX, Policy};
 use router_monitor::{Engine, ExpectedTransfer, TransferKind};
-use router_openai::{RefusedKind, truncated};
 
 use self::engine_request::{EngineRequestEdits, EngineRequestRules};
 use self::routes::RouteRecorder;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use common_openai::{Refused, RefusedKind};
 use router_monitor::PickerSideClusterLoad;
-use router_openai::{Refused, RefusedKind};
 
 use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
 

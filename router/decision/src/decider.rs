@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use common_openai::{Refused, RefusedKind};
 use common_server::telemetry::{SPANS, adopt_parent};
 use futures::future::BoxFuture;
 use proto_api::v1::ModelBacklog;
 use router_monitor::{Engine, Engines, PickerSideClusterLoad};
-use router_openai::{Refused, RefusedKind};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

@@ -20,9 +20,9 @@ mod shortlist;
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_cost::Policy;
+use common_openai::{Refused, RefusedKind};
+use router_cost::{ConversationHash, Policy};
 use router_monitor::{Engine, Engines};
-use router_openai::{Refused, RefusedKind};
 use tokio::time::{Instant, timeout};
 
 use self::absent_models::AbsentModels;
@@ -94,8 +94,13 @@ impl Filter {
             set = self.sets.get(&request.snapshot, requirements);
         }
 
-        let mut shortlist = Shortlist::new(self, set, requirements, request.hashes.conversation)
-            .map_err(|refused| self.explained(refused, &requirements.model))?;
+        let mut shortlist = Shortlist::new(
+            self,
+            set,
+            requirements,
+            request.hashes.conversation.map(ConversationHash),
+        )
+        .map_err(|refused| self.explained(refused, &requirements.model))?;
 
         shortlist.add_adapter_users(&request.parsed);
         shortlist.add_multimodal_recipients(

@@ -81,8 +81,8 @@ pub use settings::{
     FetchSettings, FlowControlSettings, PickerSettings, PoolSettings, ServeSettings, StrategyKind,
 };
 pub use stats::{
-    DecisionMode, DecisionStats, FallbackReason, ModelStats, ObjectiveOutcome, PredictionStats,
-    QueueOutcome, QueueStats, ScorerStats, StatsByModel,
+    DecisionMode, DecisionStats, ModelStats, ObjectiveOutcome, PredictionStats, QueueOutcome,
+    QueueStats, ScorerStats, StatsByModel,
 };
 
 /// The target of the log lines about requests. It is the same for every front end.

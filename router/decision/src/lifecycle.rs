@@ -26,10 +26,10 @@ use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionMode, DecisionStats, Scorers};
 
+pub use common_openai::End;
 pub use observer::{RequestEvent, ResponseObserver, RoutingExplanation};
 pub use prefill::{Prefill, can_transfer, needs_prefill};
 pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
-pub use router_openai::End;
 
 /// What a decision hands over when it has committed a request to an engine.
 pub(crate) struct CommittedRequest {

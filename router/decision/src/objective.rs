@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
+use common_openai::{ApiPath, Refused, RefusedKind};
 use router_discovery::HOP_HEADER;
-use router_openai::{ApiPath, Refused, RefusedKind};
 use tokio::time::Instant;
 
 use crate::{PickerSettings, RouteRequest};

@@ -20,10 +20,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use common_openai::Refused;
 use parking_lot::Mutex;
 use router_discovery::Strategy;
 use router_monitor::Engines;
-use router_openai::Refused;
 
 use self::compat::OlderScorerFallback;
 use self::names::EngineNames;

@@ -1,6 +1,5 @@
 //! What the steps know of a request: its path, its body's fields, its model, and hashes of its prompt.
 
-mod checkpoints;
 mod engine_naming;
 mod mixed_adapters;
 pub(crate) mod model;
@@ -12,15 +11,14 @@ mod salt_gaps;
 mod split;
 mod subset;
 
-use std::ops::Range;
 use std::sync::Once;
 
 use bytes::Bytes;
-use router_discovery::PoolView;
-use router_openai::{
+use common_openai::{
     ApiPath, BodyDecoder, BodyFields, BodyMemberName, BodyText, MULTIMODAL_ITEM_BYTES, Refused,
     RefusedKind, TransferBodyBuilder, is_encoded, is_steering, parse_body, plain_path, text_bytes,
 };
+use router_discovery::PoolView;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -32,9 +30,6 @@ pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};
 pub(crate) use subset::AddressSet;
 pub use subset::{Subset, SubsetEntry, allowed};
-
-/// For a prompt whose tokens are unknown.
-pub(crate) const BYTES_PER_TOKEN: usize = 4;
 
 /// The last parts of the paths that need only the engine's tokenizer.
 const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];
@@ -194,14 +189,9 @@ impl<'a> ParsedRequest<'a> {
         Some((&body.text.bytes, &body.fields))
     }
 
-    /// A short member's JSON, without the quotes of a string; `None` where it is missing or empty.
     pub(crate) fn member(&self, member: BodyMemberName) -> Option<&str> {
         let (text, fields) = self.text()?;
-        let json = str::from_utf8(&text[fields.at(member)?]).ok()?;
-        let unquoted = json
-            .strip_prefix('"')
-            .and_then(|rest| rest.strip_suffix('"'));
-        Some(unquoted.unwrap_or(json))
+        fields.member(text, member)
     }
 
     /// The model as the client named it; empty where none was read.
@@ -234,23 +224,6 @@ impl<'a> ParsedRequest<'a> {
     pub(crate) fn is_multimodal(&self) -> bool {
         self.text()
             .is_some_and(|(_, fields)| fields.has_multimodal_parts)
-    }
-
-    /// The part of [`bytes`](Self::bytes) that follows the type of the prompt's first multimodal part. `None`
-    /// if no such type is found.
-    pub(crate) fn bytes_from_first_multimodal_item(&self) -> Option<usize> {
-        let (text, fields) = self.text()?;
-        let prompt = self.prompt_range()?;
-        let mut types = fields.multimodal_types.iter();
-        let start = *types.find(|position| prompt.contains(position))?;
-
-        let strings_before = |end| {
-            fields
-                .multimodal_data
-                .partition_point(|string| string.start < end)
-        };
-        let strings = &fields.multimodal_data[strings_before(start)..strings_before(prompt.end)];
-        Some(text_bytes(&text[start..prompt.end], strings))
     }
 
     /// Whether the request has a prompt that engines may have cached.
@@ -305,28 +278,10 @@ impl<'a> ParsedRequest<'a> {
         parse_body(text, suits_vllm).await
     }
 
-    /// Where the body has the prompt's messages, text or token ids.
-    pub(crate) fn prompt_range(&self) -> Option<Range<usize>> {
-        let members: &[_] = match self.path {
-            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[BodyMemberName::Messages],
-            ApiPath::Completion | ApiPath::OllamaGenerate => &[BodyMemberName::Prompt],
-            ApiPath::Responses => &[BodyMemberName::Input],
-            ApiPath::Generate => &[
-                BodyMemberName::TokenIds,
-                BodyMemberName::Text,
-                BodyMemberName::Prompt,
-            ],
-            ApiPath::Vertex | ApiPath::Named | ApiPath::Unknown => &[],
-        };
-
-        let (_, fields) = self.text()?;
-        members.iter().find_map(|member| fields.at(*member))
-    }
-
     /// The `/v1/completions` body with the same prompt, for paths that scorers do not know.
     pub(crate) fn as_completion(&self) -> Option<Vec<u8>> {
         let (text, fields) = self.text()?;
-        let prompt = &text[self.prompt_range()?];
+        let prompt = &text[fields.prompt_range(self.path)?];
 
         let mut body = b"{".to_vec();
         for (name, member) in [

@@ -29,13 +29,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::{LiveViewMember, ScorerAddresses};
-use proto_api::{Failure, FailureKind, v1};
+use proto_api::{Failure, FallbackReason, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::{FallbackReason, PickerSettings, ScorerStats};
+use crate::{PickerSettings, ScorerStats};
 
 use call::Call;
 use hedging::{Hedging, LatencyByPromptSize};
@@ -325,21 +325,7 @@ impl ScoreError {
             Self::Late(_) => FallbackReason::Late,
             Self::NoTime => FallbackReason::Deadline,
             Self::TooOld { .. } => FallbackReason::Stale,
-            Self::Failed { failure, .. } => reason_of(failure),
+            Self::Failed { failure, .. } => FallbackReason::of(failure),
         }
-    }
-}
-
-/// The [`ScoreError::reason`] of a scorer's failure.
-pub(crate) fn reason_of(failure: &Failure) -> FallbackReason {
-    match failure.kind {
-        FailureKind::InvalidArgument => FallbackReason::Refused,
-        FailureKind::NotFound => FallbackReason::UnknownModel,
-        FailureKind::FailedPrecondition => FallbackReason::NotConfigured,
-        FailureKind::TooLarge => FallbackReason::TooLarge,
-        FailureKind::Busy => FallbackReason::ScorerBusy,
-        FailureKind::Unavailable => FallbackReason::Unavailable,
-        FailureKind::DeadlineExceeded => FallbackReason::Late,
-        FailureKind::Cancelled | FailureKind::Internal => FallbackReason::Internal,
     }
 }

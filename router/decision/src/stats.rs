@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::metrics::{Counter, Gauge, Histogram, Registry, seconds_histogram};
+use proto_api::FallbackReason;
 
+pub use labels::DecisionMode;
 pub(crate) use labels::PickReason;
-pub use labels::{DecisionMode, FallbackReason};
 pub use models::{ModelStats, StatsByModel};
 pub use objective::ObjectiveOutcome;
 pub use predictions::PredictionStats;

@@ -10,9 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::Usage;
 use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::{Engine, Outcome};
-use router_openai::Usage;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::stream::{Event, MODE_FULL_DUPLEX_STREAMED};

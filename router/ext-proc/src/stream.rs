@@ -28,8 +28,8 @@ mod response;
 mod subset;
 
 use bytes::Bytes;
+use common_openai::{ModelNameRestorer, Refused, RefusedKind};
 use router_decision::{End, ServeSettings};
-use router_openai::{ModelNameRestorer, Refused, RefusedKind};
 
 use crate::envoy::{BodyChunk, BodySendModes};
 pub(crate) use event::{

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::{BufMut, Bytes};
+use common_openai::{Headers, RefusalResponse, Refused};
 use prost::{DecodeError, Message};
 use prost_types::value::Kind;
 use prost_types::{Struct, Value};
-use router_openai::{Headers, RefusalResponse, Refused};
 
 use crate::envoy::{
     AttributesEntry, BodyChunk, BodyMutation, CommonResponse, HeaderMutation, HeaderValue,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use common_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use common_server::metrics::{Counter, Gauge, Registry};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use router_openai::{ApiPath, End, RefusedKind, ResponseFault, Usage, truncated};
 use tokio::time::Instant;
 use tracing::Span;
 

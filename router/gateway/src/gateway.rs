@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use common_openai::{BodyDecoder, End, ObjectIdSuffixer, Refused, RefusedKind};
 use common_server::access::{Allowlist, is_from_other_site};
 use common_server::telemetry::{inject_current, request_span};
 use http::header::{AUTHORIZATION, EXPECT};
@@ -15,7 +16,6 @@ use hyper::body::{Body, Incoming};
 use router_decision::{BodyHash, Decide, RequestEvent, Routed};
 use router_discovery::HOP_HEADER;
 use router_monitor::Engines;
-use router_openai::{BodyDecoder, End, ObjectIdSuffixer, Refused, RefusedKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -6,11 +6,11 @@ pub(crate) mod cluster;
 mod models;
 
 use bytes::Bytes;
+use common_openai::{RefusalResponse, Refused};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use router_monitor::GATEWAYS_HEADER;
-use router_openai::{RefusalResponse, Refused};
 use serde_json::Value;
 
 use crate::access_log::AccessLine;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::Headers;
 use http::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
     UPGRADE,
@@ -16,7 +17,6 @@ use router_decision::{
     reads_header,
 };
 use router_monitor::AllowedClusters;
-use router_openai::Headers;
 use tokio::time::Instant;
 
 use crate::early_head::EarlyResponseHeadSlot;

@@ -19,11 +19,11 @@ pub(crate) mod upstream;
 use std::mem::take;
 use std::sync::Arc;
 
+use common_openai::{Refused, RefusedKind, ResponseFault};
 use router_decision::{
     AllowedAttempt, KvTransferPlan, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, no_prefill,
 };
 use router_monitor::{Attempt, Engine, EngineId, HealthTier};
-use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 

@@ -8,9 +8,9 @@ pub(crate) mod stored;
 
 use std::sync::Arc;
 
+use common_openai::{ApiPath, Refused, RefusedKind, SteeringFields, names_model, truncated};
 use router_decision::{Subset, SubsetEntry, engines_for_unread_name, model_away, unknown_model};
 use router_monitor::{Engine, EngineId, PoolSnapshot};
-use router_openai::{ApiPath, Refused, RefusedKind, SteeringFields, names_model, truncated};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;

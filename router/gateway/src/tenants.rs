@@ -12,10 +12,10 @@ mod seal;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use common_openai::{ObjectIdSuffixer, Refused, RefusedKind, parse_body};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue};
 use router_decision::{ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_TENANT};
-use router_openai::{ObjectIdSuffixer, Refused, RefusedKind, parse_body};
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;

@@ -1,11 +1,11 @@
 //! Refuses a `Pick` whose request only another cluster may serve. The caller sends the request itself
 //! and has no API key for a peer cluster, so `Pick` returns only this cluster's engines.
 
+use common_openai::truncated;
 use proto_api::{Failure, FailureKind};
 use router_decision::{REGIONS_HEADER, Routed, model_at_peer};
 use router_discovery::is_region;
 use router_monitor::AllowedClusters;
-use router_openai::truncated;
 
 use crate::{PickHandler, at_most, invalid};
 

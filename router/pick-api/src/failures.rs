@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use common_openai::RefusedKind;
 use common_server::failed_calls::{CANCELLED, CallKind, FailedCallCounters, note_counted};
 use proto_api::Failure;
 use router_decision::Decide;
-use router_openai::RefusedKind;
 
 use crate::PickHandler;
 

@@ -1,5 +1,6 @@
 //! Gets the decision for one request, and turns it into an answer and a ticket.
 
+use common_openai::RefusedKind;
 use common_server::failed_calls::{CallKind, note_counted};
 use proto_api::{Failure, v1};
 use router_decision::{
@@ -7,7 +8,6 @@ use router_decision::{
     SubsetEntry, allowed, needs_prefill,
 };
 use router_monitor::Engine;
-use router_openai::RefusedKind;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::candidates::ResolvedCandidates;

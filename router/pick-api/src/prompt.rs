@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{Headers, parse_body};
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
@@ -13,7 +14,6 @@ use router_decision::{
 };
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, PoolSnapshot};
-use router_openai::{Headers, parse_body};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::Instant;

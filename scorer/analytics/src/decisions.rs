@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use proto_api::DecisionCounter;
 use proto_api::v1::Decision;
 
-use crate::compat;
 use crate::counters::{EngineCounterIncrease, EnginesWithHitCounters};
 use crate::savings::{RoutedRequestTallyView, SavingsTally, SentPrefixHistory};
 use ring::DecisionRing;
@@ -69,7 +68,7 @@ impl Decisions {
             if earlier.is_some_and(|earlier| earlier.has_ended) {
                 continue;
             }
-            let is_new = compat::is_first_report(decision, earlier.is_some());
+            let is_new = !decision.reported_before && !state.ring.has(decision.number);
             counter.count(decision, is_new);
         }
     }
@@ -85,6 +84,12 @@ impl Decisions {
         let now = Instant::now();
 
         for mut decision in reported {
+            // Another scheduler's two reports may pass different scorers, and so change their order.
+            let earlier = ring.summary(decision.number);
+            if decision.result.is_none() && earlier.is_some_and(|earlier| earlier.has_ended) {
+                continue;
+            }
+
             let checkpoints = std::mem::take(&mut decision.marks);
             let model = bases.get(&decision.model).unwrap_or(&decision.model);
 
@@ -92,7 +97,7 @@ impl Decisions {
             decision.tokens = decision.count_tokens();
 
             // An end that is reported twice must be counted once.
-            decision.causes = match ring.summary(decision.number) {
+            decision.causes = match earlier {
                 Some(earlier) if earlier.has_ended => earlier.causes.clone(),
                 _ => {
                     let is_counted = counted_engines.have_computed(&decision);
@@ -103,6 +108,13 @@ impl Decisions {
             decision.trace.clear();
             ring.insert(decision, now);
         }
+    }
+
+    /// Whether a recent decision with this number has chosen the endpoint at `address`.
+    pub fn has_chosen(&self, number: u64, address: &str) -> bool {
+        let ring = &self.state.lock().ring;
+        let summary = ring.summary(number);
+        summary.is_some_and(|summary| summary.chosen.as_deref() == Some(address))
     }
 
     /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.

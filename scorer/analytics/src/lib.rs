@@ -8,7 +8,6 @@
 //! | `seen_blocks` | a store's deltas | the trace in a score response, which tells evictions from other misses |
 //! | [`history`] | decisions and engines' counters | `GET /v1/overview`, the dashboard |
 
-mod compat;
 mod counters;
 mod decisions;
 pub mod history;

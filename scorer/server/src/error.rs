@@ -72,6 +72,10 @@ pub enum ScoreError {
         .0.as_millis()
     )]
     OwnDeadline(Duration),
+    #[error(
+        "the prompt was not tokenized in time; give the call a longer deadline, or add scorers"
+    )]
+    TokensLate,
     #[error("the query's worker ended without a response")]
     WorkerLost,
 }
@@ -145,7 +149,7 @@ impl From<&ScoreError> for Failure {
                 _ => field(Kind::FailedPrecondition, "model"),
             },
             ScoreError::Busy { .. } | ScoreError::Overloaded(_) => Self::new(Kind::Busy, text),
-            ScoreError::DeadlineExceeded | ScoreError::OwnDeadline(_) => {
+            ScoreError::DeadlineExceeded | ScoreError::OwnDeadline(_) | ScoreError::TokensLate => {
                 Self::new(Kind::DeadlineExceeded, text)
             }
             ScoreError::WorkerLost => Self::new(Kind::Internal, text),

@@ -45,7 +45,8 @@ use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
 use crate::panics::panicked;
-use crate::routes::{LONG_WAITS_MAX, Routes};
+use crate::reports::Reports;
+use crate::routes::LONG_WAITS_MAX;
 use crate::scorer::Scorer;
 use failures::timed_out;
 use health::{PortHealth, ReadinessLevel};
@@ -80,7 +81,7 @@ pub fn serve(
     port: BoundPort,
     scorer: Arc<Scorer>,
     stores: Vec<Arc<dyn IndexWatch>>,
-    routes: Arc<Routes>,
+    reports: Arc<Reports>,
     extra_services: ExtraServices,
     settings: GrpcSettings,
     stop: CancellationToken,
@@ -110,7 +111,8 @@ pub fn serve(
 
         let service = GrpcService {
             scorer: Arc::clone(&scorer),
-            routes,
+            routes: Arc::clone(reports.routes()),
+            reports,
             stores: stores.clone(),
             stop: stop.clone(),
         };

@@ -11,10 +11,10 @@
 //! | the index, from `scorer-replica` | `view`, `candidates`, `drains` |
 //! | other clusters | `peers` |
 //! | the engines | `engines`, `upper_bound`, `silence`, `trust`, `listing` |
-//! | one query | `resolve`, `inbox`, `prepare`, `scoring`, `engine_tokens` |
+//! | one query | `resolve`, `inbox`, `prepare`, `prompt_text`, `scoring`, `engine_tokens`, `tickets` |
 //! | pickers' decisions | `reported_hits`, `missed_hits` |
 //! | all queries | `collectors`, `admission`, `scorer` |
-//! | writing to the stores | `routes`, `linking`, `sweeping`, `unleased` |
+//! | writing to the stores | `routes`, `reports`, `linking`, `sweeping`, `unleased` |
 //! | front ends | `grpc`, `http` |
 //!
 //! The path of a query:
@@ -29,6 +29,7 @@
 //! | key | `scoring/keys` |
 //! | look up | `scoring/lookup`, with `candidates` and `scorer-index` |
 //! | answer | `scoring/answer`, with `trust` |
+//! | add estimates and a ticket | `scoring/estimates` with `prompt_text`, and `tickets` |
 //!
 //! A query waits for the network only if `engine_tokens` asks an engine for token ids.
 //!
@@ -55,8 +56,10 @@ mod models;
 mod panics;
 mod peers;
 mod prepare;
+mod prompt_text;
 mod query_totals;
 mod reported_hits;
+mod reports;
 mod resolve;
 mod routes;
 mod runtime;
@@ -65,6 +68,7 @@ mod scoring;
 mod settings;
 mod silence;
 mod sweeping;
+mod tickets;
 mod trust;
 mod unleased;
 mod upper_bound;
@@ -89,6 +93,7 @@ pub use peers::{
     SampleFailure, SampleSource, ScorerSampleSource, SilentAndDepartedEngines, follow_peer,
 };
 pub use query_totals::{QueryTotals, TypicalFailure};
+pub use reports::Reports;
 pub use routes::{RouteWriterTask, Routes};
 pub use runtime::ScoringRuntime;
 pub use scorer::Scorer;

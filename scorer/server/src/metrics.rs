@@ -9,6 +9,8 @@ use common_server::failed_calls::{CallKind, FailedCall, FailedCallCounters, note
 use common_server::http::error_code;
 use common_server::metrics::{Counter, Counters, Family, Gauge, Histogram, Labels, Registry};
 use parking_lot::Mutex;
+use proto_api::PromptExtent;
+use proto_api::v1::ScoreResponse;
 use scorer_analytics::SavingsTally;
 
 use crate::query_totals::{PrevailingFailure, QueryTotals, TypicalFailure};
@@ -94,6 +96,7 @@ pub struct ScorerMetrics {
     pub(crate) queue_wait: Histogram,
     prompt_tokens: Histogram,
     matched_ratio: Histogram,
+    partial_prompts: Counters<1>,
     in_flight: Gauge,
     panics: Counter,
     rejected_handshakes: Counter,
@@ -101,6 +104,7 @@ pub struct ScorerMetrics {
     totals: Arc<Mutex<QueryTotals>>,
     failure: Arc<Mutex<PrevailingFailure>>,
     pub(crate) routes: RouteMetrics,
+    pub(crate) reports: Counters<1>,
     pub(crate) links: LinkMetrics,
     /// The sums of the requests that pickers have reported.
     pub(crate) causes: Arc<SavingsTally>,
@@ -136,6 +140,10 @@ impl Default for ScorerMetrics {
                 "Share of each prompt that its best endpoint or peer cluster need not compute",
                 Histogram::new(RATIO),
             ),
+            partial_prompts: registry.declare(
+                "kvatlas_scorer_partial_prompts",
+                "Answered queries whose prompt KV events cannot follow to its end, by cause",
+            ),
             in_flight: registry.declare("kvatlas_scorer_in_flight", "Queries being answered"),
             panics: registry.declare(
                 "kvatlas_scorer_panics",
@@ -152,6 +160,10 @@ impl Default for ScorerMetrics {
             totals: Arc::default(),
             failure: Arc::default(),
             routes: RouteMetrics::declare(&mut registry),
+            reports: registry.declare(
+                "kvatlas_scorer_reports",
+                "Schedulers' reports of where requests went, by result",
+            ),
             links: LinkMetrics::declare(&mut registry),
             causes: Arc::default(),
             registry: Arc::new(registry),
@@ -199,10 +211,26 @@ impl ScorerMetrics {
         self.failure.lock().last.clone()
     }
 
-    /// `best` is the part of the prompt's `tokens` that the best endpoint or peer can reuse.
-    pub(crate) fn answered(&self, rpc: Rpc, tokens: u32, best: u32, elapsed: Duration) {
+    /// `best` is the part of the prompt's tokens that the best endpoint or peer can reuse.
+    pub(crate) fn answered(&self, rpc: Rpc, answer: &ScoreResponse, best: u32, elapsed: Duration) {
         self.count(rpc, "ok", elapsed);
-        self.totals.lock().count_answer(tokens, best, elapsed);
+
+        let tokens = answer.prompt_tokens;
+        let mut totals = self.totals.lock();
+        totals.count_answer(tokens, best, elapsed);
+        if answer.no_tokens.is_some() {
+            totals.without_tokens += 1;
+            self.partial_prompts
+                .get_or_create(&[("cause", "no_tokens")])
+                .inc();
+        } else if answer.prompt_extent() == PromptExtent::UntilMedia {
+            totals.until_media += 1;
+            self.partial_prompts
+                .get_or_create(&[("cause", "until_media")])
+                .inc();
+        }
+        drop(totals);
+
         if tokens > 0 {
             self.prompt_tokens.observe(f64::from(tokens));
             self.matched_ratio

@@ -22,8 +22,7 @@ pub(crate) fn prepare(
     unread: &mut Option<Input>,
 ) -> Result<(ResolvedModelNames, Engine, PreparedPrompt), ScoreError> {
     *unread = input.is_body().then(|| input.clone());
-    let has_fallback = query.fallback.is_some() || query.text_keys.is_some();
-    if has_fallback && input.is_body() {
+    if query.has_estimates() && input.is_body() {
         fail_early_without_tokenizer(resolver, &input, &query.model, rendering)?;
     }
 
@@ -93,7 +92,7 @@ pub(crate) fn read_again(
     Ok(ResolvedPrompt { target, prepared })
 }
 
-/// Fails before the body is parsed, so that the fallback by text is the only one to parse it.
+/// Fails before the body is parsed, because an estimate does not need it.
 fn fail_early_without_tokenizer(
     resolver: &ModelNameResolver,
     input: &Input,

@@ -72,6 +72,10 @@ pub struct QueryTotals {
     pub rejected: u64,
     /// The part of `rejected` that is not the normal operation of a picker.
     pub rejected_unexpectedly: u64,
+    /// Answered calls whose tokens end at a multimodal item.
+    pub until_media: u64,
+    /// Calls that were answered by estimates alone.
+    pub without_tokens: u64,
     pub prompt_tokens: u64,
     /// The part of `prompt_tokens` that each prompt's best endpoint can reuse.
     pub matched_tokens: u64,
@@ -161,6 +165,8 @@ impl QueryTotals {
                 self.rejected_unexpectedly,
                 other.rejected_unexpectedly,
             ),
+            until_media: operation(self.until_media, other.until_media),
+            without_tokens: operation(self.without_tokens, other.without_tokens),
             prompt_tokens: operation(self.prompt_tokens, other.prompt_tokens),
             matched_tokens: operation(self.matched_tokens, other.matched_tokens),
             latencies: latencies.collect(),

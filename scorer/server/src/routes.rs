@@ -118,6 +118,10 @@ impl Routes {
         Self::new(scorer, cluster, Vec::new()).0
     }
 
+    pub(crate) fn are_accepted(&self) -> bool {
+        !self.queues.is_empty()
+    }
+
     /// Writes drains to the same stores.
     pub fn drains(&self) -> Arc<dyn DrainStore> {
         Arc::clone(&self.drains) as _
@@ -278,7 +282,7 @@ impl Routes {
     }
 
     fn writable(&self) -> Result<&Replicas, RouteError> {
-        if self.queues.is_empty() {
+        if !self.are_accepted() {
             return Err(RouteError::Refusing);
         }
         Ok(&self.replicas)

@@ -13,8 +13,7 @@ use common_server::telemetry::SPANS;
 use futures::future::{BoxFuture, join_all};
 use proto_api::v1::{Decision, KeySample, SampleKeysRequest};
 use proto_api::{
-    DecisionCounter, Failure, FailureKind, Input, InvalidQuery, PromptExtent, ReplicaState,
-    ScoreQuery,
+    DecisionCounter, Failure, FailureKind, Input, InvalidQuery, ReplicaState, ScoreQuery,
 };
 use scorer_analytics::{Decisions, EngineCounterIncrease, Savings, register_savings};
 use scorer_prompt::LibraryError;
@@ -34,12 +33,14 @@ use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
 use crate::peers::{KEYS_MAX, KeySampler, SampleDensity};
+use crate::prompt_text::PromptText;
 use crate::reported_hits::check_hits;
 use crate::resolve::ResolvedModelNames;
 use crate::scoring::{
     ScoredEndpoint, Scoring, UnencodedScoreResponse, merge_renderings, renderings_for,
 };
 use crate::settings::ScorerSettings;
+use crate::tickets;
 use crate::view::IndexReadView;
 
 /// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
@@ -84,6 +85,16 @@ struct WaitLimits<'a> {
 }
 
 impl WaitLimits<'_> {
+    /// How long an answer with estimates waits for the prompt's tokens. The rest is for its way back.
+    fn time_for_tokens(self) -> Duration {
+        let timeout = self
+            .arrival
+            .timeout
+            .unwrap_or(self.timeout)
+            .min(self.timeout);
+        (timeout * 3 / 4).saturating_sub(self.arrival.time.elapsed())
+    }
+
     async fn wait_for<T>(self, work: impl Future<Output = T>) -> Option<T> {
         match self.stream_waits {
             Some(waits) => waits.run(work).await,
@@ -205,8 +216,7 @@ impl Scorer {
         let best = of_peers
             .filter(|tokens| *tokens > to_beat)
             .fold(most(ScoredEndpoint::reusable_tokens), u32::max);
-        self.metrics
-            .answered(rpc, answer.prompt_tokens, best, elapsed);
+        self.metrics.answered(rpc, answer, best, elapsed);
     }
 
     /// What caches have saved in the last `period`.
@@ -433,28 +443,77 @@ impl Scorer {
         let _counted = self.metrics.began();
         self.engines().resolve_aliases(&mut query.candidates)?;
 
-        if let Some(keys) = &query.text_keys
-            && query.estimation.is_some()
-        {
-            return self.scoring.score_text_keys(&query, keys);
-        }
-
         let input = std::mem::replace(&mut query.input, Input::Tokens(Vec::new()));
+        match PromptText::of(&query, &input).await {
+            Some(text) => self.score_with_estimates(query, input, text, limits).await,
+            None => self.score_by_tokens(&mut query.into(), input, limits).await,
+        }
+    }
+
+    async fn score_with_estimates(
+        &self,
+        mut query: ScoreQuery,
+        input: Input,
+        text: PromptText,
+        limits: WaitLimits<'_>,
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
+        let wants_trace = query.include_trace;
+        query.include_trace |= query.estimates;
+        let estimates = self.scoring.estimates(&text, &mut query);
+        let mut query = Arc::new(query);
+
+        let mut outcome = if query.estimation.is_some() {
+            estimates.alone(&query, None)?
+        } else {
+            // A caller with its own keys would rather ask another scorer than do without tokens.
+            let may_retry = query.text_keys.is_some();
+            let by_tokens = self.score_by_tokens(&mut query, input, limits);
+            let by_tokens = if may_retry {
+                by_tokens.await
+            } else {
+                let in_time = tokio::time::timeout(limits.time_for_tokens(), by_tokens).await;
+                in_time.unwrap_or(Err(ScoreError::TokensLate))
+            };
+
+            match by_tokens {
+                Ok(mut outcome) => {
+                    estimates.add_to(&query, &mut outcome);
+                    outcome
+                }
+                Err(error) => match Failure::from(&error) {
+                    failure if may_retry && failure.retryable() => return Err(error),
+                    failure => estimates.alone(&query, Some(&failure))?,
+                },
+            }
+        };
+
+        if query.estimates {
+            let took = limits.arrival.time.elapsed();
+            outcome.answer.ticket = tickets::issue(&query, text, &outcome, took);
+        }
+        outcome.answer.trace.take_if(|_| !wants_trace);
+        Ok(outcome)
+    }
+
+    async fn score_by_tokens(
+        &self,
+        query: &mut Arc<ScoreQuery>,
+        input: Input,
+        limits: WaitLimits<'_>,
+    ) -> Result<UnencodedScoreResponse, ScoreError> {
         if is_short(&input) {
-            return self.with_text_keys(&query, self.scoring.score(&query, input));
+            return self.scoring.score(query, input);
         }
 
-        let fallback = query.fallback.filter(|_| query.text_keys.is_none());
-        let fallback = fallback.map(|estimation| (estimation, input.clone()));
         let is_compared = query.estimation.is_none() && self.engines().samples(&input);
         let wants_token_ids = query.include_token_ids;
-        query.include_token_ids |= is_compared;
-        let query = Arc::new(query);
+        Arc::make_mut(query).include_token_ids |= is_compared;
+        let query = &*query;
 
-        let renderings = renderings_for(&self.scoring.resolver, &query, &input);
+        let renderings = renderings_for(&self.scoring.resolver, query, &input);
         let score = |rendering, input| {
             self.score_text(
-                &query,
+                query,
                 rendering,
                 input,
                 limits,
@@ -462,56 +521,15 @@ impl Scorer {
                 wants_token_ids,
             )
         };
-        let by_tokens = if renderings.is_empty() {
-            score(None, input).await
-        } else {
-            let each = renderings
-                .iter()
-                .map(|rendering| score(Some(rendering), input.clone()));
-            let results = join_all(each).await;
-            merge_renderings(&query, renderings.iter().zip(results))
-        };
-
-        match fallback {
-            Some((estimation, input)) if needs_estimate(&by_tokens) => {
-                let mut query = Arc::unwrap_or_clone(query);
-                query.estimation = Some(estimation);
-                let by_text = self.compute(&Arc::new(query), None, input, limits).await;
-                with_fallback(by_tokens, by_text)
-            }
-            _ => self.with_text_keys(&query, by_tokens),
+        if renderings.is_empty() {
+            return score(None, input).await;
         }
-    }
 
-    /// Adds the estimate by the caller's own keys, wherever it may say more than the events do.
-    fn with_text_keys(
-        &self,
-        query: &ScoreQuery,
-        by_tokens: Result<UnencodedScoreResponse, ScoreError>,
-    ) -> Result<UnencodedScoreResponse, ScoreError> {
-        let Some(keys) = &query.text_keys else {
-            return by_tokens;
-        };
-
-        // An answer with best holders does not show whether the other endpoints have events.
-        let has_route = || {
-            keys.first()
-                .is_some_and(|key| self.scoring.has_route_from(*key))
-        };
-        let may_lack_events = |outcome: &UnencodedScoreResponse| {
-            !outcome.answer.unknown_candidates.is_empty()
-                || outcome
-                    .scored_endpoints
-                    .iter()
-                    .any(ScoredEndpoint::is_routed_only)
-                || (query.best_holders > 0 && has_route())
-        };
-
-        if needs_estimate(&by_tokens) || by_tokens.as_ref().is_ok_and(may_lack_events) {
-            with_fallback(by_tokens, self.scoring.score_text_keys(query, keys))
-        } else {
-            by_tokens
-        }
+        let each = renderings
+            .iter()
+            .map(|rendering| score(Some(rendering), input.clone()));
+        let results = join_all(each).await;
+        merge_renderings(query, renderings.iter().zip(results))
     }
 
     fn check_size(&self, input: &Input) -> Result<(), InvalidQuery> {
@@ -727,54 +745,6 @@ impl Scorer {
             }
             ScoreError::WorkerLost
         })?
-    }
-}
-
-/// Whether the prompt's tokens are unknown, wholly or from its first multimodal item on, and
-/// another try would not help. An incomplete index needs the estimate too.
-fn needs_estimate(result: &Result<UnencodedScoreResponse, ScoreError>) -> bool {
-    match result {
-        Ok(outcome) => {
-            outcome.answer.prompt_extent() == PromptExtent::UntilMedia
-                || outcome
-                    .scored_endpoints
-                    .iter()
-                    .any(ScoredEndpoint::has_incomplete_events)
-                || has_no_events(outcome)
-        }
-        Err(error) => !Failure::from(error).retryable(),
-    }
-}
-
-/// Whether the answer is about endpoints, and none of them has published an event.
-fn has_no_events(outcome: &UnencodedScoreResponse) -> bool {
-    let has_endpoints =
-        !outcome.scored_endpoints.is_empty() || !outcome.answer.unknown_candidates.is_empty();
-    has_endpoints
-        && outcome
-            .scored_endpoints
-            .iter()
-            .all(ScoredEndpoint::is_routed_only)
-}
-
-/// Adds the estimate by text to an answer by tokens. If there is no such answer, the estimate takes
-/// its place and says why.
-fn with_fallback(
-    by_tokens: Result<UnencodedScoreResponse, ScoreError>,
-    by_text: Result<UnencodedScoreResponse, ScoreError>,
-) -> Result<UnencodedScoreResponse, ScoreError> {
-    match by_tokens {
-        Ok(mut outcome) => {
-            if let Ok(by_text) = by_text {
-                outcome.answer.by_text = Some(by_text.into_response(String::new()).into());
-            }
-            Ok(outcome)
-        }
-        Err(error) => {
-            let mut outcome = by_text?;
-            outcome.answer.no_tokens = Some((&Failure::from(error)).into());
-            Ok(outcome)
-        }
     }
 }
 

@@ -12,11 +12,12 @@
 //! prompts differently or differ in their names, all this runs once for each group (`mixed_pool`).
 
 mod answer;
-mod estimate;
+mod estimates;
 mod keys;
 mod lookup;
 mod mixed_pool;
 mod peers;
+mod text_blocks;
 mod tiers;
 
 pub use answer::{ScoredEndpoint, UnencodedScoreResponse};
@@ -30,7 +31,7 @@ use std::sync::Arc;
 
 use proto_api::v1::{ListEndpointsResponse, ScoreResponse};
 use proto_api::{Failure, Input, ScoreQuery};
-use proto_model::{BlockKey, Holder, Medium};
+use proto_model::{Holder, Medium};
 use scorer_prompt::LibraryError;
 use scorer_replica::{KnownPublisher, Replicas};
 
@@ -42,6 +43,7 @@ use crate::listing::{self, EndpointFilter};
 use crate::models::{ModelCatalog, Models, ModelsSettings, PreparedPrompt, PromptTokenizers};
 use crate::peers::PeerSamples;
 use crate::prepare::prepare;
+use crate::prompt_text::PromptText;
 use crate::resolve::{ModelNameResolver, ResolvedModelNames};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
 use crate::trust::EngineTrustEvidence;
@@ -49,10 +51,11 @@ use crate::view::{IndexReadView, Warnings};
 use answer::{
     BlockFormat, DoubtfulBlocks, ScoreListBuilder, WeightsAndPromptLength, score_matches,
 };
-use estimate::Estimator;
+use estimates::Estimates;
 use keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
 use lookup::{BestHolderSelector, CacheMissTracer, HolderMatch, IndexQuery};
 use peers::PeerLookup;
+use text_blocks::TextBlockEstimator;
 use tiers::{SharedTier, TierLookup};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
@@ -161,10 +164,13 @@ impl Scoring {
     /// Whether tokens of this model would only be compared with speculative routes, because no engine
     /// of any model has sent an event.
     pub fn has_only_routes(&self, model: &str) -> bool {
+        !self.has_events() && self.models().is_loaded(model) && self.peers().are_empty()
+    }
+
+    /// Whether any engine has announced a block.
+    pub fn has_events(&self) -> bool {
         let mut contents = self.replicas().iter().map(|replica| replica.content());
-        contents.all(|content| content.directory().models().next().is_none())
-            && self.models().is_loaded(model)
-            && self.peers().are_empty()
+        contents.any(|content| content.directory().models().next().is_some())
     }
 
     pub fn weights(&self) -> &Weights {
@@ -202,7 +208,12 @@ impl Scoring {
             return Err(ScoreError::NotReady);
         }
         if let Some(estimation) = query.estimation {
-            return self.estimator().estimate(input, query, estimation);
+            let estimator = TextBlockEstimator {
+                models: self.models(),
+                replicas: self.replicas(),
+                weights: &self.weights,
+            };
+            return estimator.estimate(input, query, estimation);
         }
 
         let api = input.kind();
@@ -226,31 +237,13 @@ impl Scoring {
         self.score_prepared(query, rendering, target, prepared, is_suspect)
     }
 
-    /// Looks the caller's own keys up among the estimated routes. The prompt is not read.
-    pub(crate) fn score_text_keys(
-        &self,
-        query: &ScoreQuery,
-        keys: &[BlockKey],
-    ) -> Result<UnencodedScoreResponse, ScoreError> {
-        if !self.replicas().any_complete() {
-            return Err(ScoreError::NotReady);
-        }
-        Ok(self.estimator().estimate_keys(query, 0, keys))
-    }
-
-    /// Whether any route begins with this key.
-    pub(crate) fn has_route_from(&self, key: BlockKey) -> bool {
-        self.replicas()
-            .iter()
-            .any(|replica| !replica.content().index().holders(key).is_empty())
-    }
-
-    fn estimator(&self) -> Estimator<'_> {
-        Estimator {
-            models: self.models(),
-            replicas: self.replicas(),
-            weights: &self.weights,
-        }
+    /// Call it before the query's tokens are looked up.
+    pub(crate) fn estimates<'a>(
+        &'a self,
+        text: &'a PromptText,
+        query: &mut ScoreQuery,
+    ) -> Estimates<'a> {
+        Estimates::prepare(self.replicas(), &self.weights, text, query)
     }
 
     /// Scores the tokens that an engine has made of an input of this `api`.

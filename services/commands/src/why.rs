@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use common_openai::truncated;
 use proto_api::conversation_label;
 use proto_api::v1::{ConsideredEndpoint, Decision, DecisionResult};
 use router_decision::REPORT_INTERVAL;
-use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::WhyArgs;
@@ -106,7 +106,7 @@ pub(crate) async fn run(mut args: WhyArgs) -> Result<ExitCode> {
         && found.decisions.is_empty()
     {
         eprintln!(
-            "kvatlas: no decision for request {}: its picker does not ask this scorer, it is more \
+            "kvatlas: no decision for request {}: its scheduler does not report to this scorer, it is more \
              than ten minutes old, or a filter leaves it out. The beginning of an id finds only the \
              latest {SEARCHED_MAX} requests; \
              `kvatlas why` without an id lists the latest",
@@ -313,6 +313,8 @@ fn explain_requester(decision: &Decision) -> String {
 fn explain_choice(decision: &Decision) -> String {
     let reason = match decision.reason.as_str() {
         "prefix" => "it has more of the prompt cached than another engine",
+        "load" if decision.is_reported => "no engine has more of the prompt cached",
+        "spill" if decision.is_reported => "another engine has more of the prompt cached",
         "load" => "it has the lowest cost, and no engine has more of the prompt cached",
         "spill" => "another engine has more of the prompt cached, but a higher cost",
         "only" => "there is no other candidate",
@@ -353,9 +355,7 @@ fn explain_choice(decision: &Decision) -> String {
 }
 
 /// A table of the candidates with the terms of their costs.
-fn explain_candidates(decision: &Decision) -> String {
-    let endpoints = decision.endpoints.iter();
-    let attention = AttentionColumn::of(endpoints.map(|endpoint| endpoint.attention_only_tokens));
+fn cost_table(decision: &Decision, attention: &AttentionColumn) -> String {
     let mut table = Table::new([
         "endpoint",
         "cached",
@@ -385,8 +385,31 @@ fn explain_candidates(decision: &Decision) -> String {
             or_dash(endpoint.running),
         ]);
     }
+    table.render()
+}
 
-    let mut text = table.render() + attention.legend();
+/// Another scheduler reports neither its costs nor the load.
+fn match_table(decision: &Decision, attention: &AttentionColumn) -> String {
+    let mut table = Table::new(["endpoint", "cached", attention.heading()]);
+    for endpoint in &decision.endpoints {
+        table.row([
+            name(endpoint),
+            endpoint.cached_tokens.to_string(),
+            attention.cell(endpoint.attention_only_tokens),
+        ]);
+    }
+    table.render()
+}
+
+fn explain_candidates(decision: &Decision) -> String {
+    let endpoints = decision.endpoints.iter();
+    let attention = AttentionColumn::of(endpoints.map(|endpoint| endpoint.attention_only_tokens));
+    let table = if decision.is_reported {
+        match_table(decision, &attention)
+    } else {
+        cost_table(decision, &attention)
+    };
+    let mut text = table + attention.legend();
 
     let assumed = decision.prompt_tokens;
     let counted = prompt_tokens(decision);

@@ -18,6 +18,7 @@ paths:
       summary: Returns how much of a prompt each engine has cached
       parameters: &timeoutHeader
         - {in: header, name: x-kvatlas-timeout-ms, schema: {type: number, exclusiveMinimum: 0}, description: "How many milliseconds the caller waits. An overloaded scorer refuses a call that would be late, and lets one with more than 10000 wait"}
+        - {in: query, name: estimates, schema: {type: boolean}, description: "As the body's field. A scorer of 0.6.0 ignores this form, and refuses the other"}
       requestBody:
         required: true
         content:
@@ -125,6 +126,45 @@ paths:
             example: {address: "127.0.0.1:8000", kind: speculative, keys: ["0x1234"], lifetime_ms: 5000}
       responses:
         "200": {description: The route is stored, content: {application/json: {schema: {type: object, properties: {revision: &count {type: integer, minimum: 0}}}}}}
+        default: *error
+  /v1/routes/report:
+    post:
+      tags: [scorer]
+      operationId: reportRoutes
+      summary: Reports where requests went, by the tickets of Score. Feeds the estimates, the decisions and the savings
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [reports]
+              properties:
+                scheduler: {type: string, description: "The caller's name in decisions. Default: its IP address"}
+                reports:
+                  type: array
+                  maxItems: 1024
+                  items:
+                    type: object
+                    additionalProperties: false
+                    required: [ticket, event, endpoint]
+                    properties:
+                      ticket: *text
+                      event: {enum: [sent, done, failed, cancelled]}
+                      endpoint: {type: string, description: "Where the request went, in any form of Score's candidates"}
+                      prefill: {type: [string, "null"], description: "With disaggregated prefill, the engine that computes the prompt"}
+                      status: {anyOf: [{type: integer, minimum: 400, maximum: 599}, {enum: [0, null]}], description: "The engine's status, with `failed`"}
+                      prompt_tokens: *u32OrNull
+                      cached_tokens: *u32OrNull
+                      completion_tokens: *u32OrNull
+                      first_token_ms: *u32OrNull
+                      duration_ms: *u32OrNull
+            example: {reports: [{ticket: TICKET, event: sent, endpoint: "127.0.0.1:8000"}]}
+      responses:
+        "200":
+          description: The reports that were left out, and why routes are not recorded
+          content: {application/json: {schema: {type: object, properties: {warnings: *texts}}}}
         default: *error
   /v1/endpoints:
     get:
@@ -239,6 +279,7 @@ paths:
                         key: *textOrNull, tenant: *textOrNull, conversation: *textOrNull,
                         tokens: {type: [object, "null"], properties: {prompt: *count, cached: *countOrNull, completion: *count, reported: *flag, estimated: *flag}},
                         exact: {type: boolean, description: The predicted tokens rest on exact events alone}, several_samples: *flag, learning: *flag,
+                        is_reported: {type: boolean, description: "Another scheduler has made the choice, so costs and load are unknown"},
                         endpoints: {type: array, items: {type: object, properties: {address: *text, cached_tokens: *count, wait: *number, compute: *number, decode: *number, displace: *number,
                           attention_only_tokens: {type: integer, description: "Tokens after `cached_tokens` whose attention blocks a hybrid model's engine holds without a state or a window"},
                           requests: *count, waiting: *countOrNull, running: *countOrNull, peer: {type: object, properties: {name: *text, delay: *number}}}}},
@@ -658,6 +699,9 @@ components:
         estimation: {type: [object, "null"], additionalProperties: false, properties: {block_bytes: *u32, max_blocks: *u32}}
         held_prefix_only: *flag
         include_servable: *flag
+        include_trace: *flag
+        estimates: {type: boolean, description: "Where KV events cannot tell, also count the prompts that schedulers have reported. Adds a ticket"}
+        text_keys: {type: [array, "null"], maxItems: 16384, items: {type: [integer, string]}, description: "The caller's own hashes for estimates, which it records at /v1/routes"}
         best_holders: *u32
         seed: {type: integer, minimum: 0, maximum: 18446744073709551615}
     ScoreResponse:
@@ -670,13 +714,20 @@ components:
         prompt_tokens: *countOrNull
         prompt_tokens_estimated: *flag
         prompt_blocks: *count
+        estimated_prompt_tokens: *count
+        ticket: {type: string, description: For /v1/routes/report}
+        no_tokens: {type: object, description: Why the whole response is an estimate, properties: {code: *count, message: *text, field: *text, loading: *flag}}
+        trace:
+          type: object
+          properties: {block_size: *count, held_tokens: *count, last_held_key: *textOrNull, past_tokens: *count, engine_ended: *flag, unseen_tokens: *count, intact_ms: *count,
+            window_ages_ms: {type: array, items: *count}, obstacle: {enum: [none, prompt_logprobs, truncated, several_prompts]}, attention_tokens: *count, hybrid: *flag}
         prompt_extent: {enum: [whole, until_media, first_prompt]}
         endpoints: &scores
           type: array
           items:
             type: object
             properties: {cluster: *text, address: *text, candidate: *text, rank: *count, matched_blocks: *count, matched_tokens: *count, weighted_tokens: *count, reusable_tokens: *count, speculative_tokens: *count, servable_tokens: *count, unheard_ms: *count,
-              by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
+              estimated_tokens: *count, estimated_blocks: *count, by_medium: *media, score: *number, trust: *trust, trust_reason: *trustReason, learning: *learningPhase, incarnation: *count, block_size: *count, profile: *profile, last_event_us: *count}
         peers: *scores
         peer_states: {type: array, items: {type: object, properties: {cluster: *text, state: *peerState, age_ms: *count, has_model: *flag, engines: *peerEngines}}}
         unlisted_blocks: *count

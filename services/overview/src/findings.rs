@@ -8,6 +8,7 @@ mod backlog;
 mod failing_calls;
 mod ingestors;
 mod overload;
+mod partial_prompts;
 mod pool;
 mod processes;
 mod publisher_context;
@@ -32,6 +33,7 @@ use scorer_server::SharedTierSettings;
 
 pub(crate) use self::failing_calls::FailingCallsCheck;
 pub(crate) use self::overload::OverloadCheck;
+pub(crate) use self::partial_prompts::PartialPromptsCheck;
 pub use self::pool::{examine_pool_problems, refuses_all_requests};
 pub(crate) use self::processes::{of_processes, reaches_no_scorer, unreached_scorers};
 pub use self::shared_store::SharedStoreCheck;

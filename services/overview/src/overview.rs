@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use proto_api::Failure;
 use proto_api::v1::ReplicaState;
 use router_admin::PoolListing;
+use router_decision::PickerSettings;
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::{Scorer, SharedTierSettings, index_listing, index_stats};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
@@ -29,8 +30,8 @@ use crate::cluster::{
 use crate::comparison::RoundRobinComparison;
 use crate::coverage::{AbsenceKey, CoverageGauges, EngineCoverage, OutageEvidence};
 use crate::findings::{
-    self, ClusterDiagnosticSnapshot, FailingCallsCheck, NamedStore, OverloadCheck, SILENT_AFTER_S,
-    SharedStoreCheck, examine, not_ready,
+    self, ClusterDiagnosticSnapshot, FailingCallsCheck, NamedStore, OverloadCheck,
+    PartialPromptsCheck, SILENT_AFTER_S, SharedStoreCheck, examine, not_ready,
 };
 use crate::fleet::FleetStatusBuilder;
 use crate::history::HistoryRecorder;
@@ -108,9 +109,9 @@ impl Overview {
         self.parts.readiness.report().ready
     }
 
-    /// Those of `epp.scorers`, if it names any.
-    pub fn scorer_addresses(&self) -> Option<Arc<common_live::ScorerAddresses>> {
-        self.parts.member.as_ref()?.addresses().cloned()
+    /// The process's streams to the scorers of `epp.scorers`, if it names any.
+    pub fn member(&self) -> Option<Arc<LiveViewMember>> {
+        self.parts.member.clone()
     }
 
     /// What this process says of itself at this moment.
@@ -312,6 +313,7 @@ impl Overview {
         let mut tick = interval_at(started_at + step, step);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
+        let mut partial_prompts = PartialPromptsCheck::default();
         let mut overload = OverloadCheck::default();
         let mut failing_calls = FailingCallsCheck::default();
         let picker = self.parts.pool.as_ref();
@@ -331,6 +333,7 @@ impl Overview {
                     "gateway" => RejectedHandshakes::default(),
                     _ => rejected_handshakes(),
                 };
+                partial_prompts.note(&totals, scorer.scoring().has_events());
                 scorer.metrics().set_rejected_handshakes(handshakes.count);
                 failing_calls.note(totals, scorer.metrics().typical_failure(), handshakes);
             }
@@ -383,21 +386,22 @@ impl Overview {
     pub(crate) async fn record_counters(self: Arc<Self>) {
         let mut tick = interval(STATUS_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let default_rate = PickerSettings::default().policy.prefill_rate;
 
         loop {
             tick.tick().await;
             let own = self.parts.pool.as_ref().map(ScrapedCounters::of);
             let mut readings = Vec::from_iter(own.map(|own| (None, own)));
             if let Some(scorer) = &self.parts.scorer {
-                readings.extend(ScrapedCounters::at(scorer.hub()));
+                ScrapedCounters::add_reported(scorer.hub(), &mut readings);
             }
 
             let counter = &self.parts.counter;
             let last_second = counter.started_at.elapsed().as_secs().saturating_sub(1);
             let gains = counter.engine_counters.lock().gains(last_second, &readings);
 
-            let prefill_rate = readings.first().map_or(1, |(_, first)| first.prefill_rate);
-            let prefill_rate = prefill_rate.max(1).into();
+            let mut rates = readings.iter().map(|(_, readings)| readings.prefill_rate);
+            let prefill_rate = rates.find(|rate| *rate > 0).unwrap_or(default_rate).into();
             counter
                 .history
                 .lock()

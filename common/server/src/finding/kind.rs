@@ -326,6 +326,8 @@ kinds! {
         ScorerOverload = "scorer_overload",
         /// A picker routes without its overloaded scorers
         ScoreThrottling = "score_throttling",
+        /// KV events cannot follow more than a quarter of the prompts
+        PartialPrompts = "partial_prompts",
         /// Engines are saturated, or requests wait long
         RequestsWaiting = "requests_waiting",
         /// Conversations evict each other

@@ -12,6 +12,16 @@ pub fn label_of_conversation_id(id: &str) -> String {
     format!("id-{}", fingerprint(id.as_bytes()))
 }
 
+/// The same for an id as it stands between the quotes of a JSON string. Operators search for an id as
+/// its client knows it.
+#[must_use]
+pub fn label_of_conversation_name(json: &str) -> String {
+    let unescaped = json
+        .contains('\\')
+        .then(|| serde_json::from_str::<String>(&format!("\"{json}\"")));
+    label_of_conversation_id(unescaped.and_then(Result::ok).as_deref().unwrap_or(json))
+}
+
 /// The label of a conversation that is known only by the hash of its prompt's beginning.
 #[must_use]
 pub fn label_of_conversation_opening(hash: u64) -> String {
@@ -39,6 +49,20 @@ fn fingerprint(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn id_from_a_body_is_json_unescaped() {
+        for (json, id) in [
+            (r#"jos\u00e9 \"x\""#, "josé \"x\""),
+            ("plain", "plain"),
+            (r"broken\", r"broken\"),
+        ] {
+            assert_eq!(
+                label_of_conversation_name(json),
+                label_of_conversation_id(id)
+            );
+        }
+    }
 
     #[test]
     fn a_conversation_is_found_by_its_id_and_by_its_label() {

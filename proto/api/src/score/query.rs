@@ -27,6 +27,8 @@ pub struct ScoreQuery {
     pub candidates: Vec<Candidate>,
     /// Above 0: also score this many endpoints that hold the most, and no others.
     pub best_holders: usize,
+    /// With `best_holders`: further endpoints to score. Unlike candidates, they are sent no prompt.
+    pub further_holders: Vec<Candidate>,
     /// Breaks ties among the endpoints that `best_holders` adds.
     pub seed: u64,
     /// Weights that differ from the scorer's own.
@@ -42,9 +44,9 @@ pub struct ScoreQuery {
     /// Answer from recorded routes alone, by the prompt's text; with
     /// [`Input::Text`] and request bodies only.
     pub estimation: Option<Estimation>,
-    /// The estimation to use where the prompt's tokens cannot be known.
-    pub fallback: Option<Estimation>,
-    /// The caller's own keys for estimated routes. Without `estimation` they act as a fallback.
+    /// Add estimates by the scorer's own hashes of the prompt, and a ticket. Never set with `text_keys`.
+    pub estimates: bool,
+    /// Add estimates by the caller's own keys.
     pub text_keys: Option<Vec<BlockKey>>,
     /// Whether tokenising may stop at the first block that no endpoint holds. The prompt's length
     /// is then estimated.
@@ -67,6 +69,7 @@ impl ScoreQuery {
             extras: PromptExtras::default(),
             candidates: Vec::new(),
             best_holders: 0,
+            further_holders: Vec::new(),
             seed: 0,
             weights: MediumWeights::default(),
             limit: None,
@@ -74,12 +77,18 @@ impl ScoreQuery {
             include_token_ids: false,
             include_route_keys: false,
             estimation: None,
-            fallback: None,
+            estimates: false,
             text_keys: None,
             held_prefix_only: false,
             include_servable: false,
             include_trace: false,
         }
+    }
+
+    /// Whether the prompt gets an answer even without its tokens.
+    #[must_use]
+    pub fn has_estimates(&self) -> bool {
+        self.estimates || self.text_keys.is_some()
     }
 }
 

@@ -23,17 +23,12 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
         }
         let input = input(request.input)?;
 
-        let checked = |wire: Option<_>| wire.map(|wire| estimation(&wire, &input)).transpose();
-        let estimation = checked(request.estimation)?;
-        let mut fallback = checked(request.fallback)?;
-        let text_keys = request.text_keys.map(text_keys).transpose()?;
-        if estimation.is_some() {
-            if request.include_token_ids {
-                return Err(InvalidQuery::TokensWithEstimation);
-            }
-            // An estimation needs no tokens, so it never falls back.
-            fallback = None;
+        let estimation = request.estimation.map(|wire| estimation(&wire, &input));
+        let estimation = estimation.transpose()?;
+        if estimation.is_some() && request.include_token_ids {
+            return Err(InvalidQuery::TokensWithEstimation);
         }
+        let text_keys = request.text_keys.map(text_keys).transpose()?;
 
         Ok(Self {
             request_id: request.request_id,
@@ -46,6 +41,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             },
             candidates: candidates(&request.candidates)?,
             best_holders: best_holders(request.best_holders)?,
+            further_holders: Vec::new(),
             seed: request.seed,
             weights: weights(request.weights)?,
             limit: limit(request.limit)?,
@@ -53,7 +49,7 @@ impl TryFrom<ScoreRequest> for ScoreQuery {
             include_token_ids: request.include_token_ids,
             include_route_keys: request.include_route_keys,
             estimation,
-            fallback,
+            estimates: request.estimates && text_keys.is_none(),
             text_keys,
             held_prefix_only: request.held_prefix_only,
             include_servable: request.include_servable,

@@ -22,7 +22,7 @@ impl EndpointScore {
             tokens *= SUSPECT_WEIGHT;
         }
 
-        self.weighted_tokens = Some(tokens.round() as u32);
+        self.weighted_tokens = Some(self.estimated_tokens.max(tokens.round() as u32));
         self
     }
 

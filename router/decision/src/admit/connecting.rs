@@ -1,6 +1,6 @@
 //! Refuses a body with a field that makes an engine connect to another host, unless its client is trusted.
 
-use router_openai::{BodyDecoder, Refused, RefusedKind, connecting_field_in, has_unknown_coding};
+use common_openai::{BodyDecoder, Refused, RefusedKind, connecting_field_in, has_unknown_coding};
 
 use crate::request::ParsedRequest;
 use crate::{ClientOrigin, PickerSettings, RouteRequest};

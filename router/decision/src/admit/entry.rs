@@ -1,5 +1,6 @@
 //! An entry of the admission queue: a waiting request's tenant, size and requirements, and why it waits.
 
+use common_openai::BYTES_PER_TOKEN;
 use router_cost::ConversationToAdmit;
 use router_discovery::HOP_HEADER;
 use router_monitor::PoolSnapshot;
@@ -7,7 +8,7 @@ use router_monitor::PoolSnapshot;
 use super::request_queue::FlowId;
 use crate::hash::EnginesHash;
 use crate::memory::tenants::{LimitAccount, TenantRequestTracker};
-use crate::request::{BYTES_PER_TOKEN, ParsedRequest, Purpose, Requirements};
+use crate::request::{ParsedRequest, Purpose, Requirements};
 use crate::{ClientOrigin, RouteRequest};
 
 /// Pictures and sound have far fewer tokens than their bytes suggest.

@@ -15,10 +15,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use common_openai::{Refused, RefusedKind};
 use parking_lot::Mutex;
 use router_cost::{ConversationHash, ConversationToAdmit};
 use router_monitor::Engines;
-use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use common_openai::Refused;
 use router_cost::EngineGroupDemand;
-use router_openai::Refused;
 
 use crate::hash::EnginesHash;
 use crate::request::Requirements;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use common_openai::truncated;
 use router_cost::PickerBacklog;
-use router_openai::truncated;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -15,6 +15,7 @@ use std::iter;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use common_openai::{PromptHashes, STEP_PARTS};
 use proto_api::{SUSPECT_WEIGHT, v1};
 use router_cost::Candidate;
 use router_monitor::Engine;
@@ -26,7 +27,6 @@ use crate::memory::prefixes::{
     PrefixLookupEndpoint, PrefixMemory, PromptKeys, RememberedMatch, SentKeys,
 };
 use crate::prefix::ScoredPrompt;
-use crate::request::prompt_hashes::{PromptHashes, STEP_PARTS};
 
 /// A prompt counts as under way if the memory has this much more of it than the index.
 const UNINDEXED_SHARE_MIN: f64 = 0.5;
@@ -49,7 +49,7 @@ struct PrefixEvidence {
     speculative_tokens: u32,
     /// The tokens after `indexed` of which a hybrid model's engine holds only the attention blocks.
     attention_only_tokens: u32,
-    /// The share of the prompt's text that estimated routes have.
+    /// The share of the prompt's text that estimated routes have, where events cannot tell.
     estimated: f64,
     /// The index has all that the endpoint holds, except for the newest prompts.
     is_complete: bool,
@@ -450,10 +450,10 @@ impl PrefixEvidence {
         whole_blocks * block_size.get()
     }
 
-    /// Events overrule estimated routes, and so does the memory's rule for forgetting. A route that is clearly
-    /// longer than the expired prefix is of a later turn, which this picker has not heard of.
+    /// The memory's rule for forgetting overrules estimated routes. A route that is clearly longer than the
+    /// expired prefix is of a later turn, which this picker has not heard of.
     fn estimated_share(&self) -> f64 {
-        if self.is_complete || self.estimated <= one_step_longer(self.recalled.expired_share) {
+        if self.estimated <= one_step_longer(self.recalled.expired_share) {
             0.0
         } else {
             self.estimated
@@ -552,8 +552,6 @@ mod tests {
             // The longest prefix counts, whoever knows it.
             (0.0, ["indexed=500 sent=250", "indexed=125 sent=750"], [(500, 500), (750, 750)]),
             (0.0, ["estimated=500 sent=250", ""], [(500, 500), (0, 0)]),
-            // Events overrule estimated routes.
-            (0.0, ["estimated=500 indexed=125 complete=1", ""], [(125, 125), (0, 0)]),
             // An estimated route expires with its prompt, but not with an earlier turn.
             (0.0, ["estimated=500 expired=475", "estimated=500 expired=250"], [(0, 0), (500, 500)]),
             // Keys overrule the text that was sent.

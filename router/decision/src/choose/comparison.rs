@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
+use common_openai::{Refused, RefusedKind};
 use router_cost::{
-    Candidate, Selection, SelectionError, SelectionRequest, SentRequest, SharedPrefix, WaitLimit,
-    share_of_others,
+    Candidate, ConversationHash, Selection, SelectionError, SelectionRequest, SentRequest,
+    SharedPrefix, WaitLimit, share_of_others,
 };
 use router_monitor::{Attempt, Engine, EngineId};
-use router_openai::{Refused, RefusedKind};
 
 use super::assignment::{Assignment, ComparedEndpoint};
 use super::cached_prefix::CachedPrefixEstimator;
@@ -70,7 +70,7 @@ impl<'a> Comparison<'a> {
         let prompt = &matched.prompt;
         let sent = SentRequest {
             prompt_tokens: prompt.prompt_tokens,
-            conversation: request.hashes.conversation,
+            conversation: request.hashes.conversation.map(ConversationHash),
             adapter: matched.eligible.adapter,
             is_streamed: request.parsed.is_streamed(),
             priority: Some(request.parsed.model.priority),
@@ -307,7 +307,7 @@ impl<'a> Comparison<'a> {
         let share = hashes.system_share()?;
         let is_in_ledger = records.is_conversation_running || !records.paused_at.is_empty();
         let has_returned =
-            !is_in_ledger && self.chooser.memory.prefixes.knows(hashes.conversation?.0);
+            !is_in_ledger && self.chooser.memory.prefixes.knows(hashes.conversation?);
         has_returned.then(|| (share * f64::from(self.prompt.prompt_tokens)) as u32)
     }
 
@@ -366,7 +366,7 @@ impl<'a> Comparison<'a> {
         // requests of one conversation must not, or they would all go to one engine.
         let number = self.chooser.memory.count_pick();
         let seed = match self.request.hashes.conversation {
-            Some(conversation) if !records.is_conversation_running => conversation.0,
+            Some(conversation) if !records.is_conversation_running => conversation,
             _ => stable_hash(&(self.request.route.request_id.as_str(), number)),
         };
 

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use common_engine::EngineKind;
-use router_cost::{Candidate, ConversationToAdmit};
+use proto_api::FallbackReason;
+use router_cost::{Candidate, ConversationHash, ConversationToAdmit};
 use router_monitor::Engine;
 
 use super::cached_prefix::CachedPrefixEstimator;
 use super::ranks;
-use crate::FallbackReason;
 use crate::admit::AdmittedRequest;
 use crate::memory::PickerMemory;
 use crate::prefix::ScoredPrompt;
@@ -21,7 +21,7 @@ pub(super) fn find(
     prompt: &ScoredPrompt,
     engines: &[&Arc<Engine>],
 ) -> Option<ConversationToAdmit> {
-    let conversation = request.hashes.conversation?;
+    let conversation = ConversationHash(request.hashes.conversation?);
 
     // A picker without scorers does not hear of the others' conversations, and would hold their turns back.
     if prompt.scoring.is_none() && prompt.fallback.is_some_and(is_outage) {

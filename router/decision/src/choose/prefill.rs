@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use common_engine::EngineKind;
+use common_openai::{Refused, RefusedKind};
 use router_monitor::{Engine, Path};
-use router_openai::{Refused, RefusedKind};
 
 use super::Assignment;
 use super::comparison::Comparison;

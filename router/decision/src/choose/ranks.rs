@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use common_engine::RankHeaderApiGroup;
+use common_openai::ApiPath;
 use router_cost::{Candidate, Load, Policy};
 use router_monitor::{Engine, EngineMetricsSample};
-use router_openai::ApiPath;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use common_engine::EngineKind;
+use common_openai::{ApiPath, steering_in};
 use router_monitor::{Engine, NameAtEngine};
-use router_openai::{ApiPath, steering_in};
 
 use crate::admit::AdmittedRequest;
 use crate::choose::Choice;

@@ -4,12 +4,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use common_openai::truncated;
+use proto_api::FallbackReason;
 use router_discovery::{Criticality, PoolEndpoint};
-use router_openai::truncated;
 
 use super::Decision;
+use crate::LOG_TARGET;
 use crate::choose::ComparedEndpoint;
-use crate::{FallbackReason, LOG_TARGET};
 
 /// The most labels that are logged of one endpoint.
 const LABELS_MAX: usize = 32;

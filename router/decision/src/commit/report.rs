@@ -3,9 +3,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use common_openai::{ApiPath, BodyMemberName, RefusedKind, truncated};
 use proto_api::v1;
 use router_cost::Policy;
-use router_openai::{ApiPath, BodyMemberName, RefusedKind, truncated};
 use tokio::time::Instant;
 
 use super::{Decision, Requester};
@@ -119,7 +119,10 @@ pub(super) fn decision(
         has_exact_events: exact_score.is_some(),
         exact: exact_score.is_some_and(|score| is_predicted_by_events(score, choice)),
         learning: computing_score.is_some_and(v1::EndpointScore::is_being_learnt),
-        several_samples: has_several_samples(request),
+        several_samples: request
+            .parsed
+            .text()
+            .is_some_and(|(text, fields)| fields.has_several_samples(text)),
         block_size: block_size_by_metrics(choice).unwrap_or(0),
         endpoints: considered.iter().map(considered_endpoint).collect(),
         ..Default::default()
@@ -157,11 +160,6 @@ fn is_predicted_by_events(score: &v1::EndpointScore, choice: &Choice) -> bool {
 /// SGLang's events omit this field, although it separates caches as a salt does.
 pub(super) fn has_extra_key(request: &AdmittedRequest<'_>) -> bool {
     request.parsed.member(BodyMemberName::ExtraKey).is_some()
-}
-
-fn has_several_samples(request: &AdmittedRequest<'_>) -> bool {
-    let samples = request.parsed.member(BodyMemberName::Samples);
-    samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
 }
 
 fn block_size_by_metrics(choice: &Choice) -> Option<u32> {

@@ -1,11 +1,11 @@
 //! Whose request it was: the name of its key, its tenant and its conversation.
 
-use std::borrow::Cow;
-
 use std::sync::Arc;
 
-use proto_api::{label_of_conversation_id, label_of_conversation_opening};
-use router_openai::truncated;
+use common_openai::truncated;
+use proto_api::{
+    label_of_conversation_id, label_of_conversation_name, label_of_conversation_opening,
+};
 
 use crate::admit::AdmittedRequest;
 use crate::request::prompt_hashes::{conversation_header, conversation_name};
@@ -52,28 +52,8 @@ impl Requester {
 
         let opening = request.hashes.conversation;
         self.conversation = match conversation_name(&request.route, &request.parsed) {
-            Some(id) => Some(label_of_conversation_id(&unescaped(id))),
-            None => opening.map(|hash| label_of_conversation_opening(hash.0)),
+            Some(id) => Some(label_of_conversation_name(id)),
+            None => opening.map(label_of_conversation_opening),
         };
-    }
-}
-
-/// The text of a JSON string, given without its quotes. Operators search for an id as its client knows it.
-fn unescaped(json: &str) -> Cow<'_, str> {
-    if !json.contains('\\') {
-        return json.into();
-    }
-    serde_json::from_str::<String>(&format!("\"{json}\"")).map_or_else(|_| json.into(), Cow::Owned)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn id_from_a_body_is_json_unescaped() {
-        assert_eq!(unescaped(r#"jos\u00e9 \"x\""#), "josé \"x\"");
-        assert_eq!(unescaped("plain"), "plain");
-        assert_eq!(unescaped(r"broken\"), r"broken\");
     }
 }

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
+use common_openai::PromptHashes;
 use proto_api::v1;
 
 use crate::choose::{Assignment, Choice};
 use crate::memory::Placement;
 use crate::prefix::{Holdings, ScoredPrompt};
-use crate::request::prompt_hashes::PromptHashes;
 use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
 
 /// A route is truncated to this many keys.

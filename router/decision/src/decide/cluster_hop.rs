@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use common_openai::CLIENT_HEADER;
 use router_discovery::HOP_HEADER;
 use router_monitor::{Engine, Peer};
-use router_openai::CLIENT_HEADER;
 
 use crate::hash::TenantHash;
 use crate::objective::TtftObjective;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use common_openai::{ApiPath, ModelNameRestorer, TransferBodyBuilder, parse_body};
 use router_monitor::Engine;
-use router_openai::{ApiPath, ModelNameRestorer, TransferBodyBuilder, parse_body};
 use serde_json::{Value, json};
 
 use crate::lifecycle::PrefillPrompt;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use common_openai::{Refused, RefusedKind, truncated};
 use router_cost::Policy;
 use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, PoolSnapshot};
-use router_openai::{Refused, RefusedKind, truncated};
 
 use super::rules;
 use crate::request::{Purpose, Requirements};

@@ -7,13 +7,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use common_engine::WeightsRevision;
+use common_openai::Refused;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use router_cost::{COMPARED_WHOLE_MAX, EngineGroupDemand, Policy, draw};
 use router_monitor::{AsleepAwakeEngineCounts, Engine, EngineId, Engines, PoolSnapshot};
-use router_openai::Refused;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 

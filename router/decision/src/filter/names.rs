@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
+use common_openai::{Refused, RefusedKind};
 use router_monitor::Engine;
-use router_openai::{Refused, RefusedKind};
 
 use super::rules::lacks;
 use crate::refusals::{list_awaited, unknown_model};

@@ -13,11 +13,11 @@
 
 use std::sync::Arc;
 
+use common_openai::{Refused, RefusedKind};
 use hashbrown::HashMap;
 use router_monitor::{
     AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
 };
-use router_openai::{Refused, RefusedKind};
 
 use super::names;
 use crate::needs_prefill;

@@ -24,16 +24,15 @@
 
 use std::sync::Arc;
 
+use common_openai::{PromptHashes, Refused};
 use router_cost::{AdapterId, ConversationHash};
 use router_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
-use router_openai::Refused;
 
 use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, rules};
 use crate::SubsetEntry;
 use crate::hash::MultimodalItemHash;
 use crate::memory::multimodal::EnginesWithOmittedItems;
-use crate::request::prompt_hashes::PromptHashes;
 use crate::request::{ParsedRequest, Requirements};
 
 /// Engines that are listed because this picker has sent them the prompt's prefix.

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use common_openai::End;
 use router_monitor::{
     Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptProfile, TransferKind,
 };
-use router_openai::End;
 
 use super::CommittedRequest;
 use super::machine::{Effect, Machine, RequestEnding};

@@ -12,8 +12,8 @@
 use std::mem;
 use std::sync::Arc;
 
+use common_openai::{End, RefusedKind, ResponseFault, Usage};
 use router_monitor::{Engine, EngineId, Outcome, PromptProfile};
-use router_openai::{End, RefusedKind, ResponseFault, Usage};
 
 use super::observer::RequestEvent;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use common_openai::{End, RefusedKind, Usage};
 use router_monitor::{Attempt, Engine, Outcome, PromptProfile};
-use router_openai::{End, RefusedKind, Usage};
 
 /// Observes a routed request to its end. Dropping it before the end is
 /// [`RequestEvent::Abandoned`].

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use common_openai::Usage;
 use router_monitor::Engine;
-use router_openai::Usage;
 
 pub(super) struct CacheHitPrediction {
     /// The whole prompt was compared by its tokens.

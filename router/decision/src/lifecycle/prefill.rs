@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use common_engine::{EngineKind, KvConnector};
+use common_openai::SglangBootstrapAddress;
 use router_cost::SentRequest;
 use router_monitor::{Attempt, Engine, PromptProfile};
-use router_openai::SglangBootstrapAddress;
 use tokio::time::Instant;
 
 use crate::Scorers;

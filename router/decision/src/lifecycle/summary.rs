@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{End, RefusedKind};
 use proto_api::v1;
 use router_monitor::Engine;
-use router_openai::{End, RefusedKind};
 use tokio::time::Instant;
 
 use super::machine::RequestEnding;

@@ -18,10 +18,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{Refused, RefusedKind};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use router_monitor::{Engine, EngineId};
-use router_openai::{Refused, RefusedKind};
 use tokio::time::{Instant, sleep};
 
 use super::body_hash::BodyHash;

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use common_openai::PromptHashes;
 use parking_lot::{Mutex, MutexGuard};
 use proto_api::v1;
 use router_monitor::{Engine, EngineId};
@@ -33,7 +34,6 @@ use self::sent_keys::RecentPrompts;
 use super::Placement;
 use super::multimodal::PendingMultimodalItems;
 use crate::Scorers;
-use crate::request::prompt_hashes::PromptHashes;
 
 pub(crate) use sent_keys::{PromptKeys, SentKeys};
 

@@ -32,16 +32,3 @@ impl OlderScorerFallback {
         is_older
     }
 }
-
-/// Scorers up to 0.2.0 ignore `text_keys`, and match blocks of the text that they cut themselves. Such scores
-/// say nothing about the picker's keys.
-pub(super) fn is_by_text_keys(score: &v1::EndpointScore) -> bool {
-    score.block_size == 0
-}
-
-/// Without this, scorers up to 0.2.0 fail on a prompt that they cannot tokenise. They refuse it with token ids.
-pub(super) fn ask_for_fallback(request: &mut v1::ScoreRequest) {
-    if !matches!(request.input, Some(v1::score_request::Input::TokenIdsLe(_))) {
-        request.fallback = Some(v1::Estimation::default());
-    }
-}

@@ -145,13 +145,6 @@ impl Holdings {
         placement.rank.is_none() && self.ranks(placement.engine).len() > 1
     }
 
-    /// Whether any score rests on KV events.
-    pub(super) fn has_events(&self) -> bool {
-        self.scores
-            .iter()
-            .any(|score| score.trust() != v1::Trust::Estimated)
-    }
-
     /// The block sizes that engines announce.
     pub(super) fn block_sizes(&self) -> impl Iterator<Item = u32> {
         self.scores

@@ -1,20 +1,19 @@
 //! Asks a scorer about one prompt, and interprets the answer.
 
+use common_openai::{ApiPath, truncated_to, with_hashed_multimodal_data};
 use hashbrown::HashSet;
 use proto_api::v1::score_request::Input;
-use proto_api::{Failure, limits, v1};
+use proto_api::{Failure, FallbackReason, limits, v1};
 use router_cost::LONGEST_PREFIXES;
 use router_discovery::{EstimatedRoutingParameters, Strategy};
-use router_openai::{ApiPath, truncated_to, with_hashed_multimodal_data};
 use tokio::time::Instant;
 
+use super::PrefixMatcher;
 use super::scored::{EstimatedRouteScores, ScoredPrompt};
-use super::{PrefixMatcher, compat};
 use crate::admit::AdmittedRequest;
 use crate::filter::Shortlist;
-use crate::memory::Placement;
-use crate::scorer_client::reason_of;
-use crate::{FallbackReason, ScoreError, ScorerRequest, SubsetEntry};
+use crate::request::prompt_hashes::scorer_affinity;
+use crate::{ScoreError, ScorerRequest, SubsetEntry};
 
 const MIB: f64 = (1 << 20) as f64;
 
@@ -72,21 +71,7 @@ impl<'a, 's> Query<'a, 's> {
     async fn ask(&mut self, input: Input) -> Result<ScoredPrompt, ScoreError> {
         let mut query = self.scorer_request(input);
         let response = self.score(&mut query).await?;
-        let unknown_engines = response.unknown_candidates.len();
-        let mut prompt = self.interpret(response);
-
-        // A second query is only about the shortlist.
-        query.request.best_holders = 0;
-        query.request.seed = 0;
-
-        // The box keeps its future from enlarging every request's.
-        if self.lacks_scores(&prompt, unknown_engines)
-            && let Some(deadline) = self.deadline()
-            && let Ok(response) = Box::pin(self.send(&mut query, deadline)).await
-        {
-            prompt = self.interpret(response);
-        }
-        Ok(prompt)
+        Ok(self.interpret(response))
     }
 
     fn interpret(&self, mut response: v1::ScoreResponse) -> ScoredPrompt {
@@ -98,38 +83,23 @@ impl<'a, 's> Query<'a, 's> {
 
         if no_tokens.is_some() || self.estimated_routing().is_some() {
             return ScoredPrompt {
-                fallback: no_tokens.as_ref().map(reason_of),
-                ..ScoredPrompt::estimated(self.text_match(response), parsed.bytes)
+                fallback: no_tokens.as_ref().map(FallbackReason::of),
+                ..ScoredPrompt::estimated(self.text_match(&response), parsed.bytes)
             };
         }
 
+        let text_match = (response.estimated_prompt_tokens > 0).then(|| self.text_match(&response));
+        response
+            .endpoints
+            .retain(|score| score.profile() != v1::Profile::Text);
+
         // The tokens may end at the first picture. The text then covers what follows.
         let ends_at_multimodal_item = response.prompt_extent() == v1::PromptExtent::UntilMedia;
-        let by_text = response.by_text.take();
         ScoredPrompt {
             fallback: ends_at_multimodal_item.then_some(FallbackReason::Media),
-            text_match: by_text.map(|by_text| self.text_match(*by_text)),
+            text_match,
             ..ScoredPrompt::tracked(response, parsed)
         }
-    }
-
-    /// Whether the text has brought engines onto the shortlist whose events may overrule it or predict the
-    /// hit. The scorer was asked about `unknown_engines` that it has no score for.
-    fn lacks_scores(&self, prompt: &ScoredPrompt, unknown_engines: usize) -> bool {
-        let Some(text_match) = &prompt.text_match else {
-            return false;
-        };
-        if !prompt.is_exact() || !self.shortlist.is_partial() || !prompt.holdings.has_events() {
-            return false;
-        }
-
-        let engines = self.shortlist.scored_engines().into_iter();
-        let placements = engines.map(|engine| Placement::whole(engine.id));
-        let mut without_score =
-            placements.filter(|placement| prompt.holdings.of(*placement).is_none());
-        without_score.clone().count() > unknown_engines
-            && without_score
-                .any(|placement| text_match.share(placement, &self.request.hashes) > 0.0)
     }
 
     /// Asks about the shortlist. A partial one is first completed by the scorer's best holders, and
@@ -177,6 +147,7 @@ impl<'a, 's> Query<'a, 's> {
         let mut eligible_scores = 0;
         let mut longest_blocks = 0;
         let mut longest_tokens = 0;
+        let mut longest_estimate = 0;
         for score in response.endpoints.iter().filter(|score| is_local(score)) {
             if let Some(address) = SubsetEntry::parse(&score.address)
                 && self.shortlist.is_eligible(address)
@@ -184,19 +155,23 @@ impl<'a, 's> Query<'a, 's> {
                 eligible_scores += 1;
                 longest_blocks = longest_blocks.max(score.matched_blocks);
                 longest_tokens = longest_tokens.max(score.matched_tokens);
-                if score.matched_blocks > 0 || score.matched_tokens > 0 {
+                longest_estimate = longest_estimate.max(score.estimated_blocks);
+                if score.matched_blocks > 0
+                    || score.matched_tokens > 0
+                    || score.estimated_blocks > 0
+                {
                     self.shortlist.add_address(address);
                 }
             }
         }
 
+        let is_longer = |score: &v1::EndpointScore| score.estimated_blocks > longest_estimate;
         let is_enough = eligible_scores == response.endpoints.len()
             || (longest_blocks >= response.unlisted_blocks()
+                && !response.endpoints.iter().any(is_longer)
                 && !may_hide_attention_blocks(response, longest_tokens));
         response.endpoints.retain(is_local);
-
-        let by_text = response.by_text.as_deref_mut();
-        is_enough && by_text.is_none_or(|by_text| self.add_best_holders(by_text))
+        is_enough
     }
 
     /// The query without its candidates.
@@ -233,7 +208,6 @@ impl<'a, 's> Query<'a, 's> {
             request.text_keys = Some(v1::TextKeys {
                 keys: keys.collect(),
             });
-            compat::ask_for_fallback(&mut request);
         }
 
         // The body that comes with a scheduler's token ids has no prompt.
@@ -245,7 +219,7 @@ impl<'a, 's> Query<'a, 's> {
         ScorerRequest {
             request,
             candidates: Vec::new(),
-            affinity: self.request.hashes.scorer_affinity(),
+            affinity: scorer_affinity(&self.request.hashes),
             document: body
                 .map(|(_, fields)| fields.document.clone())
                 .unwrap_or_default(),
@@ -299,7 +273,7 @@ impl<'a, 's> Query<'a, 's> {
         }
     }
 
-    fn text_match(&self, response: v1::ScoreResponse) -> EstimatedRouteScores {
+    fn text_match(&self, response: &v1::ScoreResponse) -> EstimatedRouteScores {
         // As a fallback, any match by text is better than none.
         let rules =
             self.estimated_routing()
@@ -309,7 +283,7 @@ impl<'a, 's> Query<'a, 's> {
                     ..Default::default()
                 });
         let engines = self.shortlist.compared_engines();
-        EstimatedRouteScores::new(response.endpoints, &self.request.hashes, rules, &engines)
+        EstimatedRouteScores::new(&response.endpoints, &self.request.hashes, rules, &engines)
     }
 }
 

@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto_api::v1;
+use common_openai::{BYTES_PER_TOKEN, MULTIMODAL_ITEM_BYTES, PromptHashes};
+use proto_api::{FallbackReason, v1};
 use router_discovery::EstimatedRoutingParameters;
 use router_monitor::{Engine, EngineId};
-use router_openai::MULTIMODAL_ITEM_BYTES;
 
-use super::{Holdings, compat};
+use super::Holdings;
+use crate::DecisionMode;
 use crate::memory::Placement;
-use crate::request::prompt_hashes::PromptHashes;
-use crate::request::{BYTES_PER_TOKEN, ParsedRequest};
-use crate::{DecisionMode, FallbackReason};
+use crate::request::ParsedRequest;
 
 /// Tokens that do not grow with the body: a template's own text, or an image behind a short URL. A
 /// scorer's token count is capped by this and [`TOKENS_PER_BYTE`].
@@ -90,8 +89,9 @@ impl ScoredPrompt {
             // the image too. It is at least one image, which may be no more than a URL in the body.
             v1::PromptExtent::UntilMedia => {
                 let rest_bytes = request
-                    .bytes_from_first_multimodal_item()
-                    .unwrap_or(0)
+                    .text()
+                    .and_then(|(text, fields)| fields.first_multimodal_item(text, request.path))
+                    .map_or(0, |item| item.bytes_to_prompt_end)
                     .max(MULTIMODAL_ITEM_BYTES);
                 let with_rest = counted_tokens.saturating_add(guessed_tokens(rest_bytes));
                 with_rest.max(guessed.prompt_tokens)
@@ -184,15 +184,23 @@ pub(crate) struct EstimatedRouteScores {
 
 impl EstimatedRouteScores {
     pub(super) fn new(
-        mut scores: Vec<v1::EndpointScore>,
+        scores: &[v1::EndpointScore],
         hashes: &PromptHashes,
         rules: EstimatedRoutingParameters,
         eligible: &[&Arc<Engine>],
     ) -> Self {
-        scores.retain(compat::is_by_text_keys);
+        let estimated = scores.iter().filter(|score| score.estimated_blocks > 0);
+        let by_text = estimated.map(|score| v1::EndpointScore {
+            cluster: score.cluster.clone(),
+            address: score.address.clone(),
+            rank: score.rank,
+            matched_blocks: score.estimated_blocks,
+            ..Default::default()
+        });
+
         let mut text_match = Self {
             rules,
-            holdings: Holdings::new(scores, Vec::new()),
+            holdings: Holdings::new(by_text.collect(), Vec::new()),
             best_share: 0.0,
         };
 

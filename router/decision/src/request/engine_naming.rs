@@ -6,8 +6,8 @@
 //! of its routes check.
 
 use common_engine::EngineKind;
+use common_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
 use router_monitor::{Engine, NameAtEngine, SGLANG_DEFAULT_MODEL};
-use router_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
 
 use super::{ParsedRequest, RouteRequest, computes_nothing};
 use crate::refusals::{adapter_replaced, list_awaited, unknown_model};

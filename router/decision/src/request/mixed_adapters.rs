@@ -3,8 +3,8 @@
 //! LMCache 0.5.7 finds its chunks by tokens and salt alone. So an adapter would answer from the chunks of the base
 //! model, and the base model from the adapter's.
 
+use common_openai::{BodyMemberName, Refused, RefusedKind, truncated};
 use router_monitor::Engine;
-use router_openai::{BodyMemberName, Refused, RefusedKind, truncated};
 
 use super::{ParsedRequest, RouteRequest};
 

@@ -3,7 +3,7 @@
 use router_discovery::{Criticality, HOP_HEADER, PoolView, TargetModel};
 
 use super::split::ranked;
-use router_openai::Headers;
+use common_openai::Headers;
 
 /// Names the target model instead of the pool's rules.
 pub const REWRITE_HEADER: &str = "x-llm-d-model-name-rewrite";

@@ -10,9 +10,9 @@
 //! The constraint then holds in large pools, under flow control, and for the gateway's retries. Envoy
 //! does not know it, so a pool that fails open serves the request anywhere while no picker answers.
 
+use common_openai::{ApiPath, Headers, RESERVE, Refused};
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine};
-use router_openai::{ApiPath, Headers, RESERVE, Refused};
 
 use crate::request::engine_naming::EngineNaming;
 use crate::request::salt_gaps::RouteWithSaltGap;

@@ -1,6 +1,6 @@
 //! The fields of the engines' native routes that keep an engine from reading its prefix cache.
 
-use router_openai::{BodyFields, BodyMemberName};
+use common_openai::{BodyFields, BodyMemberName};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 

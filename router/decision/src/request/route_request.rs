@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use router_openai::Headers;
+use common_openai::Headers;
 use tokio::time::Instant;
 
 use crate::hash::TenantHash;

@@ -3,8 +3,8 @@
 
 use common_engine::EngineKind::{self, Sglang, Vllm};
 use common_engine::EngineRelease;
+use common_openai::{Refused, RefusedKind, plain_path};
 use router_monitor::Engine;
-use router_openai::{Refused, RefusedKind, plain_path};
 
 use crate::{ISOLATION_HEADER, ISOLATION_TENANT, RouteRequest};
 

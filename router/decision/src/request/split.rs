@@ -5,15 +5,15 @@
 //!
 //! The hashes must stay the same between releases, or an upgrade would move conversations.
 
+use common_openai::{ApiPath, BodyMemberName, without_ignored};
 use memchr::memchr;
 use router_discovery::TargetModel;
-use router_openai::{ApiPath, BodyMemberName};
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::ParsedRequest;
-use super::prompt_hashes::{conversation_name, without};
+use super::prompt_hashes::conversation_name;
 use crate::RouteRequest;
 
 /// The same for all turns of a conversation, and for the sub-agents of a session. Any other request is a
@@ -42,7 +42,7 @@ pub(super) fn ranked(targets: &[TargetModel], conversation: u64) -> Vec<TargetMo
 /// not do, because it changes with the tools, and in the turn after a short greeting.
 fn first_turn_hash(request: &ParsedRequest<'_>) -> Option<u64> {
     let (body, fields) = request.text()?;
-    let prompt = request.prompt_range()?;
+    let prompt = fields.prompt_range(request.path)?;
     let user_messages = fields
         .turns
         .iter()
@@ -65,7 +65,7 @@ fn first_turn_hash(request: &ParsedRequest<'_>) -> Option<u64> {
     let hashes = parts
         .into_iter()
         .flatten()
-        .map(|part| hash_of_texts(&without(body, part, &fields.ignored)));
+        .map(|part| hash_of_texts(&without_ignored(body, part, &fields.ignored)));
     Some(hashes.fold(0, u64::wrapping_add))
 }
 

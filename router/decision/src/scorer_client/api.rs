@@ -62,15 +62,6 @@ pub trait ScorerApi: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<(), Failure>;
 
-    /// For a scorer that has no stream of the live view.
-    async fn report_decisions(
-        &self,
-        _request: v1::ReportDecisionsRequest,
-        _timeout: Duration,
-    ) -> Result<(), Failure> {
-        Ok(())
-    }
-
     async fn sample_keys(
         &self,
         _request: v1::SampleKeysRequest,
@@ -211,18 +202,6 @@ impl ScorerApi for GrpcScorer {
     ) -> Result<(), Failure> {
         let mut client = RoutesClient::new(self.channel());
         let answer = client.remove_endpoint(self.request(request, timeout)).await;
-        answer.map(drop).map_err(|status| self.failure(&status))
-    }
-
-    async fn report_decisions(
-        &self,
-        request: v1::ReportDecisionsRequest,
-        timeout: Duration,
-    ) -> Result<(), Failure> {
-        let mut client = RoutesClient::new(self.channel());
-        let answer = client
-            .report_decisions(self.request(request, timeout))
-            .await;
         answer.map(drop).map_err(|status| self.failure(&status))
     }
 

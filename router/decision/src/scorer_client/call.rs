@@ -322,9 +322,7 @@ fn remove_stale(response: &mut v1::ScoreResponse, bound: Duration) -> Option<Dur
             !is_old(store.map_or(oldest_ms, |store| store.age_ms))
         });
     }
-
-    // A prompt with multimodal items has a second answer, which matches its text.
-    remove_stale(response.by_text.as_mut()?, bound)
+    None
 }
 
 fn is_loading(response: &v1::ScoreResponse) -> bool {

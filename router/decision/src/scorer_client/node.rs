@@ -141,18 +141,6 @@ impl ScorerNode {
             .await
     }
 
-    /// A failure is only logged.
-    pub(super) async fn report_decisions(
-        &self,
-        request: v1::ReportDecisionsRequest,
-        timeout: Duration,
-    ) {
-        let call = self.api.report_decisions(request, timeout);
-        if let Err(failure) = self.within(timeout, call).await {
-            tracing::debug!(scorer = %self.name, %failure, "decisions were not taken");
-        }
-    }
-
     async fn within(
         &self,
         timeout: Duration,

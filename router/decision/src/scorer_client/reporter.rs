@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
 use proto_api::{DecisionCounter, v1};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -17,15 +16,8 @@ use super::ScorerClient;
 /// The longest delay until a scorer can explain a request.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Beyond this, the oldest report is dropped.
 const WAITING_MAX: usize = 4096;
-
-/// Decisions of one message: even the largest fit into [`limits::ROUTE_MESSAGE_BYTES`].
-///
-/// [`limits::ROUTE_MESSAGE_BYTES`]: proto_api::limits::ROUTE_MESSAGE_BYTES
-const BATCH_MAX: usize = 250;
 
 /// A decision that is reported when it is made, and again when its request has ended.
 #[derive(Debug)]
@@ -124,17 +116,15 @@ pub(super) async fn run(shared: Arc<ScorerClient>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        send(&shared).await;
+        send(&shared);
     }
 
     // A picker that stops still reports its last requests.
-    let _ = tokio::time::timeout(REPORT_TIMEOUT, send(&shared)).await;
+    send(&shared);
 }
 
-async fn send(shared: &ScorerClient) {
-    let nodes = shared.pool.nodes();
-    let reached: Vec<_> = nodes.iter().filter(|node| node.is_available()).collect();
-    if reached.is_empty() {
+fn send(shared: &ScorerClient) {
+    if !shared.member.is_joined() {
         return;
     }
 
@@ -143,17 +133,5 @@ async fn send(shared: &ScorerClient) {
         .values()
         .map(|report| report.encode_for_sending())
         .collect();
-
-    for batch in decisions.chunks(BATCH_MAX) {
-        let mut calls = Vec::new();
-        for node in &reached {
-            // Scorers up to 0.1.0 (Raft 4) have no stream, and take a call.
-            if !shared.member.report(&node.name, batch) {
-                let decisions = batch.to_vec();
-                let report = v1::ReportDecisionsRequest { decisions };
-                calls.push(node.report_decisions(report, REPORT_TIMEOUT));
-            }
-        }
-        join_all(calls).await;
-    }
+    shared.member.report(&decisions, None);
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::truncated;
 use common_server::metrics::{
     Counter, Family, Histogram, Registry, label_value, seconds_histogram,
 };
 use parking_lot::Mutex;
 use proto_api::v1::RequestTokens;
 use router_monitor::Engines;
-use router_openai::truncated;
 use tokio::time::{Instant, sleep};
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use common_openai::RefusedKind;
 use router_decision::{PickerSettings, Routed, Scorers};
 use router_discovery::Strategy;
 use router_monitor::AdapterCommandRecord;
-use router_openai::RefusedKind;
 use serde_json::Value;
 use tokio::time::sleep;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::LiveViewHub;
+use common_openai::{Refused, RefusedKind};
 use futures::future::{join, join_all, join3};
 use router_cost::Load;
 use router_decision::{
@@ -12,7 +13,6 @@ use router_decision::{
 };
 use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use router_monitor::{EngineMetricsSample, Outcome};
-use router_openai::{Refused, RefusedKind};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 

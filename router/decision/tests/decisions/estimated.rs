@@ -14,7 +14,7 @@ const B: &str = "10.0.0.2:8000";
 fn matched(address: &str, blocks: u32) -> v1::EndpointScore {
     v1::EndpointScore {
         address: address.to_owned(),
-        matched_blocks: blocks,
+        estimated_blocks: blocks,
         profile: v1::Profile::Text.into(),
         trust: v1::Trust::Estimated.into(),
         ..Default::default()

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use common_openai::{Headers, Refused, RefusedKind};
 use futures::future::{join, join_all};
 use router_cost::Load;
 use router_decision::{Decide, FlowControlSettings, PickerSettings, RouteRequest};
 use router_discovery::{PoolView, Strategy};
 use router_monitor::EngineMetricsSample;
-use router_openai::{Headers, Refused, RefusedKind};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 

@@ -210,11 +210,7 @@ async fn single_picker_without_kv_events_or_a_common_model_sends_no_text_keys() 
 
     let asked = own.asked.lock().unwrap();
     assert_eq!(asked.len(), 20);
-    assert!(
-        asked
-            .iter()
-            .all(|(query, _)| query.fallback.is_none() && query.text_keys.is_none())
-    );
+    assert!(asked.iter().all(|(query, _)| query.text_keys.is_none()));
 }
 
 #[tokio::test]
@@ -231,15 +227,14 @@ async fn without_events_a_prompt_is_forgotten_once_its_engine_has_filled_its_cac
         let prompt = "word ".repeat(1000);
         let mut routed = picker.route(completion(&prompt)).await.ok().unwrap();
         routed.observer.on(RequestEvent::Progressed);
-        let mut route = seen_by_b(u32::MAX);
+        let mut route = seen_by_b(u32::MAX, v1::ScoreResponse::default());
         route.endpoints[0].address = routed.endpoints[0].to_string();
         drop(routed);
 
         // The estimated route lasts longer, and must give way.
         *own.does.lock().unwrap() = Does::Answer(Box::new(v1::ScoreResponse {
             prompt_tokens: 1000,
-            by_text: Some(route),
-            ..Default::default()
+            ..route
         }));
 
         let expected_tokens = async || {
@@ -288,7 +283,7 @@ async fn picker_without_kv_events_keeps_querying_estimates_while_another_picker_
     }
     let asked = own.asked.lock().unwrap();
     assert_eq!(asked.len(), 110);
-    assert!(asked.iter().all(|(query, _)| query.fallback.is_some()));
+    assert!(asked.iter().all(|(query, _)| query.text_keys.is_some()));
 }
 
 #[tokio::test]

@@ -34,11 +34,8 @@ fn linking(blocks: u32) -> v1::EndpointScore {
 
 /// Another picker has sent seven eighths of the text to B.
 fn sent_to_b(mut by_tokens: v1::ScoreResponse) -> Does {
-    let mut by_text = seen_by_b(7);
-    by_text.unlisted_blocks = Some(0);
     by_tokens.unlisted_blocks = Some(0);
-    by_tokens.by_text = Some(by_text);
-    Does::Answer(Box::new(by_tokens))
+    Does::Answer(Box::new(seen_by_b(7, by_tokens)))
 }
 
 async fn estimated_route(scorer: &ScorerDouble) -> v1::RecordRouteRequest {
@@ -157,8 +154,7 @@ async fn prediction_names_no_api_for_token_ids_or_a_lora_path() {
 
 #[tokio::test]
 async fn estimates_do_not_inflate_the_prediction_of_a_linked_prefix() {
-    let mut answer = score_response(vec![exact(A, 30), linking(20)]);
-    answer.by_text = Some(seen_by_b(7));
+    let answer = seen_by_b(7, score_response(vec![exact(A, 30), linking(20)]));
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
 
@@ -200,10 +196,7 @@ async fn estimated_route_names_the_rank_that_matched_by_text() {
         rank: 1,
         ..linking(0)
     };
-    let mut by_text = seen_by_b(7);
-    by_text.endpoints[0].rank = 1;
-    let mut answer = score_response(vec![linking(0), second_rank]);
-    answer.by_text = Some(by_text);
+    let answer = seen_by_b(7, score_response(vec![linking(0), second_rank]));
     let scorer = answering(answer).await;
     let picker = precise(&scorer, &[A, B]);
 
@@ -227,7 +220,6 @@ async fn token_ids_are_compared_with_events_and_estimates_in_one_query() {
     };
     assert_eq!(query.cache_salt(), "s");
     assert_eq!(query.text_keys.as_ref().unwrap().keys.len(), 8);
-    assert!(query.fallback.is_none(), "scorers refuse it with token ids");
 }
 
 #[tokio::test]
@@ -243,16 +235,15 @@ async fn large_pool_finds_an_incompletely_indexed_engine_outside_the_shortlist()
     assert_eq!(picker.first(new_chat()).await, B);
 
     let last = scorer.asked().pop().unwrap();
-    assert!(last.estimation.is_none() && last.candidates.contains(&B.to_owned()));
+    assert!(last.best_holders > 0, "the first query is enough");
 }
 
 #[tokio::test]
 async fn exact_partial_match_beats_an_unconfirmed_suspect_full_match() {
     let stale = of_b(Trust::Suspect, LearningPhase::Checking, 62);
     for (sent_blocks, expected) in [(0, A), (99, B)] {
-        let mut answer = score_response(vec![stale.clone(), exact(A, 46)]);
-        answer.by_text = Some(seen_by_b(sent_blocks));
-        let scorer = answering(answer).await;
+        let answer = score_response(vec![stale.clone(), exact(A, 46)]);
+        let scorer = answering(seen_by_b(sent_blocks, answer)).await;
         assert_eq!(precise(&scorer, &[A, B]).first(new_chat()).await, expected);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use common_openai::{Headers, RefusedKind};
 use proto_api::v1;
 use router_cost::Load;
 use router_decision::{
@@ -10,7 +11,6 @@ use router_decision::{
 };
 use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_monitor::{EngineMetricsSample, Outcome};
-use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{
     Picker, chat, endpoint_score, hybrid_score, new_chat, patient, pool, post, score_response,

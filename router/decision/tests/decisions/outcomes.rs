@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use common_openai::{RefusedKind, Usage};
 use router_decision::{End, RequestEvent};
 use router_discovery::{DeclaredBlockHashing, PeerSettings, PoolEndpoint, Strategy};
 use router_monitor::Engine;
-use router_openai::{RefusedKind, Usage};
 
 use crate::eventually;
 use crate::pool::{Picker, chat, endpoint_score, patient, pool, score_response};

@@ -1,10 +1,10 @@
 //! The engines' own paths, and priorities in the engines' own sense.
 
 use common_engine::EngineKind;
+use common_openai::RefusedKind;
 use proto_api::v1::score_request::Input;
 use router_decision::{KnownClient, PickerSettings};
 use router_discovery::Strategy;
-use router_openai::RefusedKind;
 
 use crate::pool::{Picker, endpoint_score, pool, post, score_response};
 use crate::tracking::{answering, precise};

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use common_engine::ModelList;
+use common_openai::{Headers, Refused};
 use proto_api::v1;
 use router_decision::{
     Decide, Decider, PickerSettings, RequestEvent, RouteRequest, Routed, Scorers, Subset,
@@ -12,7 +13,6 @@ use router_decision::{
 use router_discovery::{PoolEndpoint, PoolView, Strategy};
 use router_monitor::Outcome;
 use router_monitor::{Engine, EngineMetricsSample, Engines, MonitorSettings};
-use router_openai::{Headers, Refused};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::RefusedKind;
 use router_decision::{PickerSettings, Subset, SubsetEntry};
 use router_discovery::Strategy;
 use router_monitor::AdapterCommandRecord;
-use router_openai::RefusedKind;
 use tokio::time::sleep;
 
 use crate::pool::{Picker, pool, post};

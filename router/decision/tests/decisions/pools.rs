@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use common_openai::RefusedKind;
 use router_decision::Decide;
 use router_discovery::{PoolView, Strategy};
-use router_openai::RefusedKind;
 
 use crate::pool::{Picker, chat, patient, pool};
 use crate::scorer_double::{Does, ScorerDouble};

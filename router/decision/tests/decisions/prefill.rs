@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
+use common_openai::{Headers, RefusalResponse};
 use router_cost::Load;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
 use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use router_monitor::EngineMetricsSample;
-use router_openai::{Headers, RefusalResponse};
 use tokio::time::Instant;
 
 use crate::eventually;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use common_openai::{Headers, RefusedKind};
 use router_cost::Load;
 use router_decision::{DecisionMode, PickerSettings, Subset, SubsetEntry};
 use router_discovery::{Criticality, ModelRoutingRule, PoolView, Strategy, TargetModel};
 use router_monitor::EngineMetricsSample;
-use router_openai::{Headers, RefusedKind};
 
 use crate::pool::{Picker, chat, pool, post};
 

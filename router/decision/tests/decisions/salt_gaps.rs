@@ -1,9 +1,9 @@
 //! A tenant's prompt reaches no engine that is known to drop its salt.
 
 use common_engine::{EngineIdentity, EngineKind};
+use common_openai::RefusedKind;
 use router_decision::{ISOLATION_HEADER, ISOLATION_TENANT};
 use router_discovery::Strategy;
-use router_openai::RefusedKind;
 
 use crate::pool::{Picker, pool, post};
 

@@ -3,13 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use common_live::{LiveViewHub, ScorerStream};
 use proto_api::v1;
+use proto_api::v1::live_view_server::{LiveView, LiveViewServer};
 use proto_api::v1::routes_server::{Routes, RoutesServer};
 use proto_api::v1::scorer_server::{Scorer, ScorerServer};
 use simulator::process::{free_port, loopback};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -65,13 +68,22 @@ impl ScorerDouble {
         reporter
             .set_service_status("kvatlas.v1.Scorer", tonic_health::ServingStatus::Serving)
             .await;
+        let reported = Arc::clone(&state);
+        let hub = LiveViewHub::new(move |decisions| {
+            reported.lock().unwrap().decisions.extend(decisions);
+        });
+        let stop = CancellationToken::new();
         let router = tonic::transport::Server::builder()
             .add_service(health)
+            .add_service(LiveViewServer::new(Hub(hub, stop.clone())))
             .add_service(ScorerServer::new(Service(Arc::clone(&state))))
             .add_service(RoutesServer::new(Service(Arc::clone(&state))));
         let serve =
             router.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
-        let server = tokio::spawn(async move { serve.await.expect("served") });
+        let server = tokio::spawn(async move {
+            let _streams = stop.drop_guard();
+            serve.await.expect("served");
+        });
         Self {
             address,
             state,
@@ -131,6 +143,21 @@ impl ScorerDouble {
 impl Drop for ScorerDouble {
     fn drop(&mut self) {
         self.server.abort();
+    }
+}
+
+/// Its streams end with the token.
+struct Hub(Arc<LiveViewHub>, CancellationToken);
+
+#[tonic::async_trait]
+impl LiveView for Hub {
+    type JoinStream = ScorerStream;
+
+    async fn join(
+        &self,
+        request: Request<Streaming<v1::ProcessMessage>>,
+    ) -> Result<Response<ScorerStream>, Status> {
+        Ok(Response::new(self.0.join(request.into_inner(), &self.1)))
     }
 }
 
@@ -196,19 +223,17 @@ impl Routes for Service {
         Ok(Response::new(v1::RemoveEndpointResponse::default()))
     }
 
-    async fn report_decisions(
+    async fn report(
         &self,
-        request: Request<v1::ReportDecisionsRequest>,
-    ) -> Result<Response<v1::ReportDecisionsResponse>, Status> {
-        let decisions = request.into_inner().decoded()?;
-        self.0.lock().unwrap().decisions.extend(decisions);
-        Ok(Response::new(v1::ReportDecisionsResponse::default()))
+        _: Request<v1::RouteReportRequest>,
+    ) -> Result<Response<v1::RouteReportResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
     }
 
     async fn share_readings(
         &self,
         _: Request<v1::ShareReadingsRequest>,
     ) -> Result<Response<v1::ShareReadingsResponse>, Status> {
-        Err(Status::unimplemented("as an older scorer"))
+        Err(Status::unimplemented("not asked for"))
     }
 }

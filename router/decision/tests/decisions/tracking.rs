@@ -199,23 +199,32 @@ async fn scorer_failure_falls_back_to_load_and_counts_the_reason() {
     }
 }
 
-/// An answer by text, in which B has up to so many of the prompt's keys.
-pub(crate) fn seen_by_b(keys: u32) -> Box<v1::ScoreResponse> {
-    let known = v1::EndpointScore {
-        address: B.to_owned(),
-        matched_blocks: keys,
-        profile: v1::Profile::Text.into(),
-        ..Default::default()
-    };
-    Box::new(v1::ScoreResponse {
-        endpoints: vec![known],
-        ..Default::default()
-    })
+/// Adds the estimate that B has up to so many of the prompt's keys, as a scorer would.
+pub(crate) fn seen_by_b(keys: u32, mut answer: v1::ScoreResponse) -> v1::ScoreResponse {
+    answer.estimated_prompt_tokens = answer.prompt_tokens.max(1);
+    let is_whole = answer.prompt_extent() != v1::PromptExtent::UntilMedia;
+
+    // Of several ranks, the last has the text.
+    match answer
+        .endpoints
+        .iter_mut()
+        .rfind(|score| score.address == B)
+    {
+        Some(score) if is_whole && score.is_proven_complete() => {}
+        Some(score) => score.estimated_blocks = keys,
+        None => answer.endpoints.push(v1::EndpointScore {
+            address: B.to_owned(),
+            estimated_blocks: keys,
+            profile: v1::Profile::Text.into(),
+            ..Default::default()
+        }),
+    }
+    answer
 }
 
 #[tokio::test]
 async fn prompt_that_cannot_be_tokenized_is_routed_by_text_match() {
-    let mut answer = *seen_by_b(1);
+    let mut answer = seen_by_b(1, v1::ScoreResponse::default());
     answer.no_tokens = Some(v1::ScoreError {
         code: Code::InvalidArgument.into(),
         ..Default::default()
@@ -245,14 +254,14 @@ async fn text_match_fallback_needs_no_second_scorer_query() {
     };
     let by_text = v1::ScoreResponse {
         no_tokens: Some(no_tokens),
-        ..*seen_by_b(1)
+        ..seen_by_b(1, v1::ScoreResponse::default())
     };
     let until_media = v1::ScoreResponse {
         prompt_tokens: 200,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
-        by_text: Some(seen_by_b(90)),
         ..score_response(vec![endpoint_score(A, 0, 12), endpoint_score(B, 0, 12)])
     };
+    let until_media = seen_by_b(90, until_media);
 
     for (answer, reason) in [(by_text, "not_configured"), (until_media, "media")] {
         let scorer = ScorerDouble::start(Does::Answer(Box::new(answer))).await;
@@ -262,7 +271,7 @@ async fn text_match_fallback_needs_no_second_scorer_query() {
         }
 
         assert_eq!((fallbacks(&picker, reason), scorer.asked().len()), (10, 10));
-        assert!(scorer.asked()[0].fallback.is_some());
+        assert!(scorer.asked()[0].text_keys.is_some());
     }
 }
 
@@ -272,9 +281,9 @@ async fn picked_with_picture(scores_before: Vec<v1::EndpointScore>) -> (ScorerDo
     let until_media = v1::ScoreResponse {
         prompt_tokens: 200,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
-        by_text: Some(seen_by_b(90)),
         ..score_response(scores_before)
     };
+    let until_media = seen_by_b(90, until_media);
     let scorer = answering(until_media).await;
     let picker = precise(&scorer, &[A, B]);
     (scorer, picker)
@@ -299,17 +308,6 @@ async fn prompt_after_an_image_is_matched_by_text() {
     eventually("records", || scorer.recorded().len() == 20).await;
 }
 
-#[tokio::test]
-async fn text_match_after_an_image_counts_only_if_the_prefix_before_it_is_cached() {
-    let exact = |address, blocks| {
-        let mut endpoint_score = endpoint_score(address, 0, blocks);
-        endpoint_score.set_trust(v1::Trust::Exact);
-        endpoint_score
-    };
-    let (_scorer, picker) = picked_with_picture(vec![exact(A, 12), exact(B, 4)]).await;
-    assert_eq!(picker.first(long_chat()).await, A);
-}
-
 /// Both engines have the 4,000 tokens before a picture. B has seen the whole text.
 async fn scorer_with_text_before_picture() -> ScorerDouble {
     let holder = |address| v1::EndpointScore {
@@ -319,9 +317,9 @@ async fn scorer_with_text_before_picture() -> ScorerDouble {
     let until_media = v1::ScoreResponse {
         prompt_tokens: 4_000,
         prompt_extent: v1::PromptExtent::UntilMedia.into(),
-        by_text: Some(seen_by_b(90)),
         ..score_response(vec![holder(A), holder(B)])
     };
+    let until_media = seen_by_b(90, until_media);
     answering(until_media).await
 }
 
@@ -450,7 +448,7 @@ async fn implausible_token_counts_from_a_scorer_are_capped() {
 
     let mut observer = picker.route(asked).await.ok().unwrap().observer;
     observer.on(RequestEvent::Responded(200));
-    let usage = router_openai::Usage {
+    let usage = common_openai::Usage {
         cached_tokens: Some(0),
         ..Default::default()
     };

@@ -5,10 +5,10 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{Refused, RefusedKind, ResponseFault};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use router_decision::{End, RouteRequest, Routed};
-use router_openai::{Refused, RefusedKind, ResponseFault};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;

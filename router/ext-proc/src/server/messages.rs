@@ -17,7 +17,7 @@ use tonic::codegen::Body as _;
 use super::limits::{BufferReservation, SharedStreamResources};
 use crate::envoy::ProcessingRequest;
 use crate::stream::{Event, ProtocolViolation};
-use router_openai::{Refused, RefusedKind};
+use common_openai::{Refused, RefusedKind};
 
 /// Compression flag and length, before every message (gRPC over HTTP/2).
 const PREFIX_BYTES: usize = 5;
@@ -248,8 +248,8 @@ mod tests {
 
     use super::*;
     use crate::{Settings, StreamStats};
+    use common_openai::Refused;
     use router_decision::{Decide, RouteRequest, Routed};
-    use router_openai::Refused;
 
     struct NeverDecides;
 

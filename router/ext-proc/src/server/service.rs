@@ -8,10 +8,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{Refused, RefusedKind};
 use futures::{FutureExt, StreamExt};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use router_openai::{Refused, RefusedKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

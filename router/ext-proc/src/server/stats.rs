@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use common_openai::RefusedKind;
 use common_server::metrics::{Counter, Gauge, Registry};
-use router_openai::RefusedKind;
 
 /// Adds `more` unless the sum would exceed `limit`.
 pub(super) fn add_within(gauge: &Gauge, more: u64, limit: u64) -> bool {

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::envoy::{BodyChunk, BodySendModes};
+use common_openai::{Headers, ModelNameRestorer, Refused, Usage};
 use router_decision::{End, Subset};
-use router_openai::{Headers, ModelNameRestorer, Refused, Usage};
 
 /// What happened on a stream.
 pub(crate) enum Event {

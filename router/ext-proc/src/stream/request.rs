@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
+use common_openai::{Headers, Refused, RefusedKind, control_headers};
 use router_decision::Subset;
-use router_openai::{Headers, Refused, RefusedKind, control_headers};
 
 use super::{
     Action, BodyChunk, BufferedRequest, HeaderChanges, MessageToEnvoy, ProtocolViolation,

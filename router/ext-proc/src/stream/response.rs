@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 
+use common_openai::{ChunkProgressSignal, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
 use router_decision::End;
-use router_openai::{ChunkProgressSignal, Refused, RefusedKind, ResponseFault, ResponseTap, Usage};
 
 use super::request::RequestPhase;
 use super::{Action, BodyChunk, MessageToEnvoy, ResponseHead, Stream};

@@ -6,8 +6,8 @@ mod response;
 use std::net::SocketAddr;
 
 use super::*;
+use common_openai::Headers;
 use router_decision::Subset;
-use router_openai::Headers;
 
 const RULES: StreamSettings = StreamSettings {
     body_bytes_max: 200_000,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use common_openai::RefusedKind;
 use router_ext_proc::Settings;
-use router_openai::RefusedKind;
 use tonic::transport::Channel;
 
 use super::messages::*;

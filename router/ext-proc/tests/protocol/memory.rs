@@ -1,9 +1,9 @@
 //! Everything that a stream makes the picker hold is bounded and counted.
 
+use common_openai::RefusedKind;
 use envoy_types::pb::envoy::service::ext_proc::v3::ProcessingRequest;
 use router_decision::End;
 use router_ext_proc::Settings;
-use router_openai::RefusedKind;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

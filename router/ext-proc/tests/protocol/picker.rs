@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use common_features::testing::eventually;
+use common_openai::{Refused, RefusedKind, Usage};
 use envoy_types::pb::envoy::service::ext_proc::v3::external_processor_client::ExternalProcessorClient;
 use envoy_types::pb::envoy::service::ext_proc::v3::{ProcessingRequest, ProcessingResponse};
 use futures::future::BoxFuture;
@@ -14,7 +15,6 @@ use router_decision::{
     Decide, End, KnownClient, RequestEvent, ResponseObserver, RouteRequest, Routed, Subset,
 };
 use router_ext_proc::{Listeners, ReadinessAndShutdown, ServeError, Settings, StreamStats, serve};
-use router_openai::{Refused, RefusedKind, Usage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;

@@ -1,6 +1,6 @@
 //! Refusals: always an HTTP status, never a gRPC one.
 
-use router_openai::{Refused, RefusedKind};
+use common_openai::{Refused, RefusedKind};
 
 use super::messages::*;
 use super::picker::*;

@@ -1,10 +1,10 @@
 //! The response's half.
 
+use common_openai::Usage;
 use envoy_types::pb::envoy::service::ext_proc::v3::ProcessingRequest;
 use envoy_types::pb::envoy::service::ext_proc::v3::processing_response::Response;
 use router_decision::End;
 use router_ext_proc::Settings;
-use router_openai::Usage;
 
 use super::messages::*;
 use super::picker::*;

@@ -12,6 +12,7 @@ use std::task::Poll;
 
 use arc_swap::ArcSwapOption;
 use common_engine::EngineApiKey;
+use common_openai::{Refused, RefusedKind};
 use common_server::access::{bearer_token, digest};
 use common_server::config::entries;
 use common_server::credential_file;
@@ -20,7 +21,6 @@ use common_server::metrics::Counter;
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{HeaderMap, HeaderValue};
-use router_openai::{Refused, RefusedKind};
 use tokio_util::sync::CancellationToken;
 
 use crate::admit::key_line::{self, KeyAttributes};

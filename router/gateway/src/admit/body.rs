@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use common_openai::{Refused, RefusedKind};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use router_openai::{Refused, RefusedKind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 

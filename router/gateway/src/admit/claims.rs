@@ -2,8 +2,8 @@
 
 use std::sync::Once;
 
+use common_openai::CLAIM_HEADERS;
 use http::HeaderMap;
-use router_openai::CLAIM_HEADERS;
 
 use crate::admit::key_line::KeyAttributes;
 use crate::gateway::Gateway;

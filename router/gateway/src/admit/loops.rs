@@ -1,10 +1,10 @@
 //! Detects forwarding loops among gateways. Each gateway adds its id to a header of the request, and refuses a
 //! request that has this id already.
 
+use common_openai::{Refused, RefusedKind};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quick_cache::sync::Cache;
 use router_monitor::{Engines, GatewayChain, LoopError};
-use router_openai::{Refused, RefusedKind};
 
 /// `NUMBER;GATEWAYS`: a random number of the request, and the [`GatewayChain`] that it has passed. Clients
 /// may repeat a request id, so that cannot stand in for the number.

@@ -10,11 +10,11 @@
 use std::iter;
 
 use common_engine::EngineKind;
+use common_openai::{Refused, RefusedKind, plain_path};
 use http::Method;
 use http::uri::PathAndQuery;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use router_discovery::{KEYS_PATH, LOAD_PATH};
-use router_openai::{Refused, RefusedKind, plain_path};
 
 const PATH_BYTES_MAX: usize = 2048;
 

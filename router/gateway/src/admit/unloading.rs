@@ -1,7 +1,7 @@
 //! Recognizes a request that makes Ollama unload its model. That affects all clients, so it counts as
 //! administration.
 
-use router_openai::{Refused, RefusedKind, SteeringFields};
+use common_openai::{Refused, RefusedKind, SteeringFields};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;

@@ -1,12 +1,12 @@
 //! A request with the header `x-kvatlas-engines` goes to all the engines that the header selects.
 
 use bytes::Bytes;
+use common_openai::{Refused, RefusedKind};
 use http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use router_monitor::Engine;
-use router_openai::{Refused, RefusedKind};
 
 use super::json;
 use crate::admit::key_line::AllowedModels;

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use common_openai::{Refused, RefusedKind};
 use http::Response;
-use router_openai::{Refused, RefusedKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::typed;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use common_engine::ModelList;
+use common_openai::Refused;
 use hashbrown::HashSet;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Response};
 use router_decision::unknown_model;
 use router_discovery::PoolView;
 use router_monitor::{AllowedClusters, Cause, Engine};
-use router_openai::Refused;
 use serde_json::Value;
 
 use super::json;

@@ -6,15 +6,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{
+    ChunkProgressSignal, Joiner, ModelNameRestorer, ObjectIdSuffixer, Refused, RefusedKind,
+    ResponseFault, ResponseTap,
+};
 use http::Response;
 use http::header::CONTENT_LENGTH;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use router_decision::{AllowedAttempt, End, RequestEvent, ResponseObserver, Routed};
-use router_openai::{
-    ChunkProgressSignal, Joiner, ModelNameRestorer, ObjectIdSuffixer, Refused, RefusedKind,
-    ResponseFault, ResponseTap,
-};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 

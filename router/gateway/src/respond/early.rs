@@ -11,11 +11,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{ApiPath, Refused, ResponseTap};
 use futures::future::BoxFuture;
 use http::Response;
 use http_body_util::Full;
 use hyper::body::{Body, Frame};
-use router_openai::{ApiPath, Refused, ResponseTap};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::body::{CUT_DELAY, PolledFrame, ResponseBody};

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 
+use common_openai::{Refused, RefusedKind};
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
@@ -10,7 +11,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use router_decision::{End, RequestEvent, ResponseObserver};
 use router_monitor::Engine;
-use router_openai::{Refused, RefusedKind};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use common_engine::EngineKind;
+use common_openai::is_abort_without_output;
 use hyper::body::Body;
-use router_openai::is_abort_without_output;
 use tokio::time::timeout_at;
 
 use super::connection::EngineError;

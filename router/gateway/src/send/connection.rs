@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::EngineStream;
+use common_openai::TooLongToJoin;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming};
@@ -19,7 +20,6 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use router_monitor::Engine;
-use router_openai::TooLongToJoin;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::socket::Socket;

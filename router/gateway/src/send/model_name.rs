@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{BodyFields, Refused, RefusedKind, parse_body};
 use http::header::CONTENT_ENCODING;
 use hyper::body::Body;
 use memchr::memmem::find;
 use router_decision::{KvTransferPlan, model_away, unlisted_model};
 use router_monitor::{Engine, NameAtEngine};
-use router_openai::{BodyFields, Refused, RefusedKind, parse_body};
 use tokio::time::{Instant, timeout};
 
 use super::RetryingRequestSender;

@@ -1,11 +1,11 @@
 //! Reads and writes the headers of a request that is forwarded between clusters.
 
+use common_openai::CLIENT_HEADER;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use router_decision::{KnownClient, LIMITED_HEADER, REGIONS_HEADER};
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, Engine, Peer};
-use router_openai::CLIENT_HEADER;
 
 use super::retry_policy::{REACHED_MAX, ReplyOrigin};
 use super::upstream::EngineAnswer;

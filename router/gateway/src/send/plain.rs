@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_engine::EngineKind;
+use common_openai::{ApiPath, ChunkProgressSignal, has_only_comments};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{ISOLATION_HEADER, RequestEvent, needs_prefill};
 use router_monitor::Engine;
-use router_openai::{ApiPath, ChunkProgressSignal, has_only_comments};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::aborted::mark_abort_as_unavailable;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{ApiPath, TransferBodyBuilder, parse_body};
 use router_monitor::Engine;
-use router_openai::{ApiPath, TransferBodyBuilder, parse_body};
 use tokio::time::{Instant, sleep_until};
 
 use super::retry_policy::Destination;

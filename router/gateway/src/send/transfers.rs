@@ -15,12 +15,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodyBuilder};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent};
 use router_monitor::PromptProfile;
-use router_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodyBuilder};
 use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;

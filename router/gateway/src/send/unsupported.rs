@@ -1,9 +1,9 @@
 //! Keeps a request away from SGLang's prefill and decode pairs if they cannot serve it. Another engine or a
 //! peer cluster still may.
 
+use common_openai::sglang_refusal_of_path;
 use router_decision::{KvTransferPlan, needs_prefill};
 use router_monitor::Engine;
-use router_openai::sglang_refusal_of_path;
 
 use super::RetryingRequestSender;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use common_engine::{IdleConnections, send_or_reconnect};
+use common_openai::{ChunkProgressSignal, PrefillResponseFields};
 use hashbrown::HashMap;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -14,7 +15,6 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use router_decision::AllowedAttempt;
 use router_monitor::{Engine, EngineId};
-use router_openai::{ChunkProgressSignal, PrefillResponseFields};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};

@@ -1,10 +1,10 @@
 //! Finds the model that a request names where the decision does not look: in its query, in a form,
 //! or in the body of another route.
 
+use common_openai::parse_body;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use memchr::memmem::{find, find_iter};
-use router_openai::parse_body;
 use serde::Deserialize;
 
 use crate::request::EngineRequest;

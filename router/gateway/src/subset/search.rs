@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineApiKey;
+use common_openai::{Refused, RefusedKind};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, StatusCode};
 use router_decision::{ISOLATION_HEADER, ISOLATION_NO_TENANT, RequestEvent, Routed};
 use router_monitor::{AllowedClusters, Engine, EngineId};
-use router_openai::{Refused, RefusedKind};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

@@ -1,8 +1,8 @@
 //! The routes of stored objects, and where their requests have an id.
 
+use common_openai::{Refused, RefusedKind, is_object, with_member};
 use http::Method;
 use http::uri::PathAndQuery;
-use router_openai::{Refused, RefusedKind, is_object, with_member};
 use serde_json::json;
 
 use super::seal::Seals;

@@ -3,8 +3,8 @@
 //! A tenant's salt is a prefix and a hash of the tenant and the client's own salt. Anybody else's salt with
 //! that prefix is hashed again, with its API key. So a tenant's salt need not be secret.
 
+use common_openai::{ApiPath, Refused, RefusedKind, is_object, names_model, with_member};
 use router_decision::{TENANT_SALT_PREFIX, TENANT_WIDE_SALT_END, computes_nothing};
-use router_openai::{ApiPath, Refused, RefusedKind, is_object, names_model, with_member};
 use serde::Deserialize;
 use serde_json::json;
 

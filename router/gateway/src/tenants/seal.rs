@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use router_openai::{ObjectIdSuffixer, Refused, RefusedKind};
+use common_openai::{ObjectIdSuffixer, Refused, RefusedKind};
 
 use super::hash_of;
 use crate::admit::api_keys::{AdmittedKeyHandle, Keys};

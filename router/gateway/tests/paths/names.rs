@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
+use common_openai::Headers;
 use loadtest_scripted_engine::wire;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -21,7 +22,6 @@ use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Scorers, Su
 use router_discovery::{Discovery, PoolEndpoint, PoolView, Strategy};
 use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
-use router_openai::Headers;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;

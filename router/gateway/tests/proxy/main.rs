@@ -25,9 +25,9 @@ mod world;
 
 use std::time::Duration;
 
+use common_openai::ResponseFault;
 use router_decision::End;
 use router_gateway::{GatewaySettings, Keys};
-use router_openai::ResponseFault;
 use tokio::io::AsyncWriteExt;
 
 use world::{PATIENCE, ReceivedRequest, TestEngine, TestGateway, nobody, until, until_end};

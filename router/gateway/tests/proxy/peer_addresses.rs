@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_openai::{Headers, Refused};
 use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Routed, Scorers, Subset};
 use router_discovery::PoolView;
 use router_gateway::Keys;
-use router_openai::{Headers, Refused};
 use tokio::time::Instant;
 
 use crate::fleet::{Site, eventually};

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use common_openai::Refused;
 use router_decision::{
     Decide, Decider, PickerSettings, REGIONS_HEADER, RouteRequest, Routed, ScoreError, Scorers,
 };
 use router_discovery::PoolView;
 use router_gateway::{GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
-use router_openai::Refused;
 use tokio::sync::{Notify, watch};
 
 use crate::fleet::eventually;
@@ -45,7 +45,7 @@ fn request(path: &str, regions: Option<&str>) -> RouteRequest {
     RouteRequest {
         request_id: String::new(),
         path: path.to_owned(),
-        headers: router_openai::Headers::new(regions),
+        headers: common_openai::Headers::new(regions),
         body: None,
         tokens: None,
         subset: router_decision::Subset::Whole,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use common_openai::{Refused, RefusedKind};
 pub(crate) use loadtest_scripted_engine::{PATIENCE, ReceivedRequest, TestEngine};
 use router_decision::{
     Decide, Decider, End, PickerSettings, RequestEvent, ResponseObserver, RouteRequest, Routed,
@@ -14,7 +15,6 @@ use router_discovery::{
 };
 use router_gateway::{Gateway, GatewaySettings, Keys};
 use router_monitor::{Engines, MonitorSettings};
-use router_openai::{Refused, RefusedKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;

@@ -92,6 +92,11 @@ impl DecisionRing {
         self.summaries.get(&number)
     }
 
+    /// Whether the decision is whole, or waits for its result.
+    pub(super) fn has(&self, number: u64) -> bool {
+        self.summaries.contains_key(&number) || self.running.contains_key(&number)
+    }
+
     /// The summaries of all whole decisions, in no particular order.
     pub(super) fn summaries(&self) -> impl ExactSizeIterator<Item = &DecisionSummary> {
         self.summaries.values()

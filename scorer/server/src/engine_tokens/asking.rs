@@ -69,8 +69,8 @@ impl EngineTokenizeReason {
                 .template(&outcome.answer.model, rendering)
                 .differs_for(api),
             Err(ScoreError::Prompt(error)) => error.engines_may_know(),
-            // Engines may list the model. It has no events, so a picker gains nothing over its text.
-            Err(ScoreError::UnknownModel { .. }) => query.fallback.is_none(),
+            // Engines may list the model. It has no events, so its tokens add nothing to an estimate.
+            Err(ScoreError::UnknownModel { .. }) => !query.has_estimates(),
             Err(_) => false,
         };
         (is_needed && engines.settings.asks_about_prompts()).then_some(Self::Prompt)

@@ -54,7 +54,7 @@ impl EngineSelection<'_> {
     }
 
     fn of_pools(&self, base: &BaseModel) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
-        let is_of_picker = self.query.fallback.is_some();
+        let is_of_picker = self.query.text_keys.is_some();
         if is_of_picker && self.engines.older_pickers.exist() {
             return Err(TokenizeError::OlderPickers);
         }

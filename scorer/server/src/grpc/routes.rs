@@ -6,7 +6,7 @@ use common_server::access::Caller;
 use proto_api::v1::routes_server::Routes as RoutesRpc;
 use proto_api::v1::{
     RecordRouteRequest, RecordRouteResponse, RemoveEndpointRequest, RemoveEndpointResponse,
-    ReportDecisionsRequest, ReportDecisionsResponse, ShareReadingsRequest, ShareReadingsResponse,
+    RouteReportRequest, RouteReportResponse, ShareReadingsRequest, ShareReadingsResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -43,13 +43,13 @@ impl RoutesRpc for GrpcService {
         Ok(Response::new(RemoveEndpointResponse { revision }))
     }
 
-    async fn report_decisions(
+    async fn report(
         &self,
-        request: Request<ReportDecisionsRequest>,
-    ) -> Result<Response<ReportDecisionsResponse>, Status> {
-        let decisions = request.into_inner().decoded()?;
-        self.scorer.report(decisions);
-        Ok(Response::new(ReportDecisionsResponse {}))
+        request: Request<RouteReportRequest>,
+    ) -> Result<Response<RouteReportResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let taken = self.reports.take(&caller, request.into_inner());
+        Ok(Response::new(taken.await?))
     }
 
     async fn share_readings(

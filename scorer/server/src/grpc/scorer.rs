@@ -21,8 +21,8 @@ impl ScorerRpc for GrpcService {
         request: Request<EncodedScoreRequest>,
     ) -> Result<Response<EncodedScoreResponse>, Status> {
         let arrival = arrival_of(&request);
-        let mut request = request.into_inner().into_decoded()?;
-        let request_id = std::mem::take(&mut request.request_id);
+        let request = request.into_inner().into_decoded()?;
+        let request_id = request.request_id.clone();
         let query = ScoreQuery::try_from(request).map_err(Into::into);
 
         let scored = self.scorer.score_arrived(Rpc::Score, query, arrival, None);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use indexer_store::IndexWatch;
 use tokio_util::sync::CancellationToken;
 
+use crate::reports::Reports;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 
@@ -12,6 +13,7 @@ use crate::scorer::Scorer;
 pub(super) struct GrpcService {
     pub(super) scorer: Arc<Scorer>,
     pub(super) routes: Arc<Routes>,
+    pub(super) reports: Arc<Reports>,
     /// In the order of the scorer's replicas.
     pub(super) stores: Vec<Arc<dyn IndexWatch>>,
     pub(super) stop: CancellationToken,

@@ -1,11 +1,14 @@
 //! `POST /v1/score`: the gRPC call in JSON, with the same fields and checks.
 
 use axum::body::Bytes;
-use axum::extract::{Extension, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Extension, Query, State};
 use axum::response::Response;
 use proto_api::v1::block_keys::Form;
 use proto_api::v1::score_request::Input;
-use proto_api::v1::{BlockKeys, Estimation, MediaItem, MediumWeights, ScoreRequest, TokenIds};
+use proto_api::v1::{
+    BlockKeys, Estimation, MediaItem, MediumWeights, ScoreRequest, TextKeys, TokenIds,
+};
 use proto_api::{Failure, ScoreQuery};
 use scorer_prompt::to_standard_json;
 use serde::Deserialize;
@@ -20,12 +23,15 @@ use crate::metrics::Rpc;
 pub(super) async fn score(
     State(http): State<ScorerHttpState>,
     Extension(arrival): Extension<QueryArrival>,
+    parameters: Result<Query<ScoreParameters>, QueryRejection>,
     body: ReceivedBody,
 ) -> Result<Response, HttpFailure> {
-    let request = json::read(body, "tokens", ScoreJson::read)?;
+    let mut request = json::read(body, "tokens", ScoreJson::read)?;
+    request.estimates |= json::parameters(parameters)?.estimates;
     let request_id = request.request_id.clone();
-    let is_estimated = request.estimation.is_some();
-    let is_counted = !is_estimated && !matches!(request.input, Some(Input::Keys(_)));
+    let is_estimated =
+        request.estimation.is_some() && !request.estimates && request.text_keys.is_none();
+    let is_counted = request.estimation.is_none() && !matches!(request.input, Some(Input::Keys(_)));
 
     let query = ScoreQuery::try_from(request).map_err(Into::into);
     let outcome = http
@@ -35,13 +41,20 @@ pub(super) async fn score(
 
     // A count of 0 is written as unknown. Only the request shows that it is a real one.
     let zero = match (outcome.answer.prompt_tokens, outcome.answer.prompt_blocks) {
-        (0, _) if is_counted => "prompt_tokens",
+        (0, _) if is_counted && outcome.answer.no_tokens.is_none() => "prompt_tokens",
         (_, 0) if is_estimated => "prompt_blocks",
         _ => return json::written_response(answer::to_json(outcome, request_id)),
     };
     let mut answer = serde_json::json!(outcome.into_response(request_id));
     answer[zero] = 0.into();
     json::ok_response(&answer)
+}
+
+/// A scorer of 0.6.0 ignores the query string, and refuses an unknown field of the body.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ScoreParameters {
+    estimates: bool,
 }
 
 /// Fields as in `kvatlas.v1.ScoreRequest`. Request bodies are embedded as JSON objects.
@@ -76,6 +89,9 @@ struct ScoreJson<'a> {
     estimation: Option<Estimation>,
     held_prefix_only: bool,
     include_servable: bool,
+    include_trace: bool,
+    estimates: bool,
+    text_keys: Option<Vec<HashNumber>>,
 }
 
 #[derive(Deserialize)]
@@ -150,9 +166,11 @@ impl ScoreJson<'_> {
             estimation: self.estimation,
             held_prefix_only: self.held_prefix_only,
             include_servable: self.include_servable,
-            include_trace: false,
-            fallback: None,
-            text_keys: None,
+            include_trace: self.include_trace,
+            estimates: self.estimates,
+            text_keys: self.text_keys.map(|keys| TextKeys {
+                keys: keys.into_iter().map(|key| key.0).collect(),
+            }),
         })
     }
 }

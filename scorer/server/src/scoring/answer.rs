@@ -8,7 +8,7 @@ mod shared_names;
 pub use scored_endpoint::ScoredEndpoint;
 
 pub(crate) use doubtful_blocks::DoubtfulBlocks;
-pub(crate) use scored_endpoint::BlockFormat;
+pub(crate) use scored_endpoint::{BlockFormat, EstimatedPrefix};
 pub(crate) use shared_names::SharedAddresses;
 
 use std::cmp::Ordering;

@@ -172,7 +172,7 @@ pub(super) fn keep_own_block_sizes(
 /// Makes one outcome of the results of all renderings.
 ///
 /// A rendering without tokens becomes a warning. If it is the most common one that has a candidate, a
-/// query with a fallback fails instead, so that its engines are compared by text.
+/// query with estimates fails instead, so that its engines are compared by text.
 pub(crate) fn merge_renderings<'a>(
     query: &ScoreQuery,
     results: impl Iterator<Item = (&'a Rendering, Result<UnencodedScoreResponse, ScoreError>)>,
@@ -192,7 +192,7 @@ pub(crate) fn merge_renderings<'a>(
                 let failure = Failure::from(&error);
                 let is_most_common = has_candidate(rendering)
                     && !outcomes.iter().any(|(earlier, _)| has_candidate(earlier));
-                if (query.fallback.is_some() && is_most_common) || failure.retryable() {
+                if (query.has_estimates() && is_most_common) || failure.retryable() {
                     return Err(error);
                 }
                 let rules = rendering.rules;
@@ -450,8 +450,11 @@ fn keep_best_holders(
         }
     }
 
+    let further = CandidateSet::new(&query.further_holders);
     scored_endpoints.retain(|scored| {
-        let is_kept = best.contains(&scored.publisher.endpoint) || is_named(scored);
+        let is_kept = best.contains(&scored.publisher.endpoint)
+            || is_named(scored)
+            || further.matching(&scored.publisher).next().is_some();
         if !is_kept {
             answer.unlisted_blocks = answer.unlisted_blocks.max(Some(scored.held.matched));
         }

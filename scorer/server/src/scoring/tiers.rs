@@ -192,6 +192,7 @@ impl TierLookup<'_> {
             .filter(is_new_reader)
             .collect();
         scored_endpoints.extend(unknown.into_iter().map(|name| ScoredEndpoint {
+            estimate: Default::default(),
             publisher: Arc::new(name),
             held: Default::default(),
             cursor: None,

@@ -13,8 +13,8 @@ use futures::future::join_all;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{ScoreRequest, ScoreResponse};
 use scorer_server::{
-    ExtraServices, GrpcSettings, GrpcSetupError, ModelsSettings, PeerScorerSettings, Routes,
-    SampleSource, ScorerSampleSource, ScorerSettings, serve_grpc,
+    ExtraServices, GrpcSettings, GrpcSetupError, ModelsSettings, PeerScorerSettings, Reports,
+    Routes, SampleSource, ScorerSampleSource, ScorerSettings, serve_grpc,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -64,9 +64,9 @@ async fn serve(deadline: Duration, settings: GrpcSettings) -> Served {
     let readiness = extra_services.readiness.clone();
     let task = tokio::spawn(serve_grpc(
         listener.into(),
-        scorer,
+        Arc::clone(&scorer),
         vec![store as _],
-        routes,
+        Reports::new(scorer, routes),
         extra_services,
         settings,
         stop,

@@ -8,12 +8,12 @@ use async_trait::async_trait;
 use common_engine::EngineKind;
 use indexer_store::{AppendError, Appended, IndexWriter};
 use proto_api::v1::{LearningInfo, LearningPhase};
-use proto_api::{Estimation, Input, KeyForm, KeyList, ScoreQuery};
+use proto_api::{Input, KeyForm, KeyList, ScoreQuery};
 use proto_model::engine::HashAlgorithm;
 use proto_model::linking::{HashScheme, PromptToLink};
 use proto_model::{
-    Batch, Change, Command, EngineHash, KeySpace, LocalHash, Lora, Medium, Publisher, StoredBlock,
-    Sweep,
+    Batch, BlockKey, Change, Command, EngineHash, KeySpace, LocalHash, Lora, Medium, Publisher,
+    StoredBlock, Sweep,
 };
 use scorer_server::{
     AdapterPaths, ModelSettings, ModelsSettings, Routes, Rpc, Scorer, ScorerSettings,
@@ -248,7 +248,7 @@ async fn linking_tokenizes_a_pickers_whole_prompt_and_keeps_the_text_estimate() 
     let world = linking(world);
     query.held_prefix_only = true;
     query.include_route_keys = true;
-    query.fallback = Some(Estimation::default());
+    query.text_keys = Some(vec![BlockKey(1), BlockKey(2)]);
     assert!(
         world
             .score(query.clone())
@@ -262,10 +262,11 @@ async fn linking_tokenizes_a_pickers_whole_prompt_and_keeps_the_text_estimate() 
     let answer = world.score(query.clone()).await.unwrap();
     assert_eq!(answer.endpoints[0].matched_blocks as usize, ids.len() / 4);
 
-    let keys = answer.by_text.unwrap().route_keys.remove(0).keys;
-    world.record(&engine.name, Route::estimated(keys)).await;
-    let by_text = world.score(query).await.unwrap().by_text.unwrap();
-    assert_eq!(by_text.endpoints[0].matched_blocks, by_text.prompt_blocks);
+    world
+        .record(&engine.name, Route::estimated(vec![1, 2]))
+        .await;
+    let answer = world.score(query).await.unwrap();
+    assert_eq!(answer.endpoints[0].estimated_blocks, 2);
 }
 
 #[tokio::test(start_paused = true)]

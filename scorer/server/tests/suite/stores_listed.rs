@@ -15,7 +15,9 @@ use proto_api::llmd::indexer_service_client::IndexerServiceClient;
 use proto_api::v1::WatchRequest;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::watch_response::Item;
-use scorer_server::{GrpcSettings, GrpcSetupError, InstanceNames, Routes, http_routes, serve_grpc};
+use scorer_server::{
+    GrpcSettings, GrpcSetupError, InstanceNames, Reports, Routes, http_routes, serve_grpc,
+};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tonic::Code;
@@ -42,9 +44,9 @@ async fn serve(several: &Several) -> Channel {
     let stop = several.stop.clone();
     tokio::spawn(serve_grpc(
         listener.into(),
-        scorer,
+        Arc::clone(&scorer),
         stores,
-        routes,
+        Reports::new(scorer, routes),
         Default::default(),
         settings,
         stop,
@@ -267,9 +269,9 @@ async fn grpc_server_refuses_fewer_stores_than_replicas() {
 
     let served = serve_grpc(
         listener.into(),
-        scorer,
+        Arc::clone(&scorer),
         stores,
-        routes,
+        Reports::new(scorer, routes),
         Default::default(),
         settings,
         stop,

@@ -21,7 +21,7 @@ use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
     ExtraServices, FollowSettings, InstanceNames, ModelCatalog, PromptTokenizers, Replica,
-    Replicas, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
+    Replicas, Reports, RouteWriterTask, Routes, Scorer, ScorerMetrics, Scoring, ScoringRuntime,
 };
 use services_config::{Config, Role};
 use services_overview::{
@@ -68,7 +68,12 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     let (grpc, http) = role.urls()?;
     let scorer = role.scorer();
 
-    if let Some(addresses) = overview.scorer_addresses() {
+    if let Some(member) = overview.member()
+        && let Some(addresses) = member.addresses().cloned()
+    {
+        let forwarding = Arc::clone(&role.reports).forward(member);
+        process.spawn_until_stop("reports for other scorers", forwarding);
+
         let catch_up = CatchUp {
             scorer: role.scorer(),
             engines: Arc::clone(&role.remote_engines),
@@ -119,6 +124,7 @@ pub(crate) struct ScorerRole {
     /// Runs the gRPC and HTTP servers.
     runtime: ScoringRuntime,
     routes: Arc<Routes>,
+    reports: Arc<Reports>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriterTask>,
     admission: RelayAccessRules,
@@ -183,6 +189,7 @@ impl ScorerRole {
                 Arc::clone(&scorer),
                 config.epp.operator_networks.clone(),
             ),
+            reports: Reports::new(Arc::clone(&scorer), Arc::clone(&routes)),
             scorer,
             watches,
             routes,
@@ -283,7 +290,7 @@ impl ScorerRole {
         let grpc_port = self.grpc.address().ok().map(|address| address.port());
         let ports = get(async move || Json(serde_json::json!({ "grpc": grpc_port })));
         let router = scorer_server::http_routes(Arc::clone(&self.scorer), self.instances)
-            .merge(scorer_server::record_route(Arc::clone(&self.routes)))
+            .merge(scorer_server::record_route(Arc::clone(&self.reports)))
             .merge(process.routes())
             .route("/v1/ports", ports)
             .merge(more_routes);
@@ -316,7 +323,7 @@ impl ScorerRole {
             self.grpc,
             self.scorer,
             self.watches,
-            self.routes,
+            self.reports,
             extra_services,
             Default::default(),
             stop.clone(),

@@ -269,14 +269,17 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "resolve",
             "inbox",
             "prepare",
+            "prompt_text",
             "scoring",
             "engine_tokens",
+            "tickets",
             "missed_hits",
             "reported_hits",
             "collectors",
             "admission",
             "scorer",
             "routes",
+            "reports",
             "linking",
             "sweeping",
             "unleased",
@@ -343,7 +346,8 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "answer",
             "tiers",
             "peers",
-            "estimate",
+            "estimates",
+            "text_blocks",
             "mixed_pool",
         ],
     },
@@ -448,7 +452,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "scorer/analytics/src",
         modules: &[
-            "compat",
             "counters",
             "observed_index",
             "seen_blocks",
@@ -495,6 +498,7 @@ const MODEL: &[&str] = &["proto-model"];
 /// For every server of ours.
 const SERVER: &str = "common-server";
 /// For all that take part in the live view.
+const OPENAI: &str = "common-openai";
 const LIVE: &str = "common-live";
 /// For all that talk to engines.
 const ENGINE: &str = "common-engine";
@@ -573,13 +577,14 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "scorer-index",
                 "scorer-prompt",
                 "scorer-replica",
+                OPENAI,
                 LIVE,
                 SERVER,
                 ENGINE,
             ],
             &["indexer-state"],
         ),
-        "router-openai" => (&["proto-api"], &[]),
+        OPENAI => (&["proto-api"], &[]),
         "router-cost" => (&["proto-model"], &[]),
         "router-discovery" => (&["proto-model", SERVER, ENGINE], &["simulator"]),
         "router-monitor" => (
@@ -593,7 +598,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-cost",
                 "router-discovery",
                 "router-monitor",
-                "router-openai",
+                OPENAI,
                 LIVE,
                 SERVER,
                 ENGINE,
@@ -601,7 +606,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &["router-pick-api", "simulator"],
         ),
         "router-ext-proc" => (
-            &["router-decision", "router-monitor", "router-openai", SERVER],
+            &["router-decision", "router-monitor", OPENAI, SERVER],
             &[ENGINE],
         ),
         "router-gateway" => (
@@ -609,7 +614,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-decision",
                 "router-discovery",
                 "router-monitor",
-                "router-openai",
+                OPENAI,
                 SERVER,
                 ENGINE,
             ],
@@ -621,7 +626,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-decision",
                 "router-discovery",
                 "router-monitor",
-                "router-openai",
+                OPENAI,
                 SERVER,
             ],
             &[ENGINE],
@@ -689,7 +694,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "router-discovery",
                 "router-gateway",
                 "router-monitor",
-                "router-openai",
+                OPENAI,
                 "scorer-analytics",
                 "scorer-prompt",
                 "scorer-server",

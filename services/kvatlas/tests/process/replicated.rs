@@ -10,6 +10,7 @@ mod membership;
 mod mistakes;
 mod one_view;
 mod redis;
+mod reports;
 mod rolling;
 mod scoring;
 mod tls;

@@ -4,7 +4,7 @@
 //! the differences itself, so an engine counts once however many pickers name it, and a status that is
 //! lost or repeated changes no sum.
 //!
-//! Ingestors publish the counters of their pools too. Scorers use these only to check engines' silence.
+//! Ingestors publish the counters of their pools too. They count for the engines that no picker scrapes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -89,7 +89,7 @@ struct CachingFigures {
 /// Requests, the sum of their TTFTs in milliseconds, prompt tokens and cached tokens.
 type Counters = [u64; 4];
 
-/// The picker that has made some readings: `None` for this process, or else its id in the live view.
+/// The process that has made some readings: `None` for this process, or else its id in the live view.
 pub(crate) type Reader = Option<u64>;
 
 impl ScrapedCounters {
@@ -127,9 +127,17 @@ impl ScrapedCounters {
         }
     }
 
-    /// The readings of the pickers that report to a scorer.
-    pub(crate) fn at(hub: &LiveViewHub) -> Vec<(Reader, Self)> {
-        Self::in_section(hub, PICKER_SECTION)
+    /// Adds the readings of the pickers that report to a scorer, and the ingestors' of all other engines.
+    pub(crate) fn add_reported(hub: &LiveViewHub, readings: &mut Vec<(Reader, Self)>) {
+        readings.extend(Self::in_section(hub, PICKER_SECTION));
+
+        let of_pickers = readings.iter().flat_map(|(_, readings)| &readings.engines);
+        let scraped: HashSet<_> = of_pickers.map(|reading| reading.address).collect();
+        for (reader, mut of_ingestor) in Self::in_section(hub, INGESTOR_SECTION) {
+            let engines = &mut of_ingestor.engines;
+            engines.retain(|reading| !scraped.contains(&reading.address));
+            readings.push((reader, of_ingestor));
+        }
     }
 
     fn in_section(hub: &LiveViewHub, section: &str) -> Vec<(Reader, Self)> {

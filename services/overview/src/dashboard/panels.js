@@ -66,7 +66,7 @@ export function sourceNote({ source, index, total, has_pool: hasPool }) {
   if (source === 'decisions') return `Rates and latencies in large type cover the last 30 s.${index ? '' : ' Only this picker’s requests count.'}`;
   if (total.requests) return 'Another router sends the requests. These figures come from the engines’ own metrics.';
   if (hasPool) return 'No request has been seen yet.';
-  return 'No picker has reported a request. Beside another router, kvatlas standalone --endpoint shows the engines’ own figures.';
+  return 'No picker or scheduler has reported a request. For the engines of a pool, KVAtlas also shows their own figures.';
 }
 
 /** @param {Overview} overview @param {string} model @returns {Panel} */

@@ -14,7 +14,7 @@ import { count, find, plain, Table } from './table.js';
  *   unexplained?: number, reasons?: string[], unused_ms: number | null, changed_at: string | null}} Causes
  * @typedef {{request_id: string, picker: string, decided_at_ms: number, model: string, mode: string, reason: string, fallback: string | null,
  *   prompt_tokens: number, decision_us: number, queue_us: number | null, eligible: number, prefill: string | null, source: string | null, fetched_tokens: number,
- *   endpoints: Candidate[], result: Result | null, causes: Causes | null, exact?: boolean,
+ *   endpoints: Candidate[], result: Result | null, causes: Causes | null, exact?: boolean, is_reported?: boolean,
  *   tokens: {prompt: number, cached: number | null, estimated?: boolean} | null,
  *   key: string | null, tenant: string | null, conversation: string | null}} Decision
  */
@@ -31,6 +31,13 @@ const REASONS = {
   load: 'it has the lowest cost, and no engine has more of the prompt cached',
   spill: 'another engine has more of the prompt cached, but a higher cost',
   only: 'there is no other candidate',
+};
+
+/** Another scheduler reports neither its costs nor the load. @type {Record<string, string>} */
+const REPORTED_REASONS = {
+  ...REASONS,
+  load: 'no engine has more of the prompt cached',
+  spill: 'another engine has more of the prompt cached',
 };
 
 const ATTENTION_ONLY = 'attention blocks without a state or window count as nearly cached: the engine computes them once more, and later prompts then hit';
@@ -157,7 +164,12 @@ const costs = [
   { name: 'waiting', of: (row) => row.waiting, hint: 'requests, as the engine says' },
   { name: 'running', of: (row) => row.running, hint: 'requests, as the engine says' },
 ];
-const candidates = new Table(find('#why .rows'), costs, 2, true);
+/** Of another scheduler's choice, only the first columns are known. */
+const MATCH_COLUMNS = 3;
+let hasCosts = true;
+const candidates = new Table(find('#why .rows'), costs.map((column, at) => ({
+  ...column, of: (/** @type {Candidate} */ row) => (hasCosts || at < MATCH_COLUMNS ? column.of(row) : undefined),
+})), 2, true);
 
 /** The query of `GET /v1/decisions` for the filters in the page's address. */
 export function decisionsQuery() {
@@ -182,7 +194,7 @@ function fill(table, rows) {
 export function showRequestsOfEngine(decisions) {
   latestOfEngine = decisions;
   fill(requestsOfEngine, decisions);
-  redraw(find('#engine-requests .faint'), decisions.length === 0 && 'none routed by KVAtlas');
+  redraw(find('#engine-requests .faint'), decisions.length === 0 && 'none routed by KVAtlas, or reported to it');
 }
 
 /** @param {Decision[]} decisions The newest first. */
@@ -200,7 +212,7 @@ export function showRequests(decisions = latest) {
   const compared = rows.filter(({ result }) => typeof result?.predicted_tokens === 'number' && result.cached_tokens !== null);
   const right = compared.filter(({ result }) => result?.predicted_tokens === result?.cached_tokens);
   const exact = compared.length ? ` · cached tokens exactly as predicted in ${count(right.length)} of ${count(compared.length)}` : '';
-  const none = REQUESTER.some((name) => wanted.has(name)) ? 'No recent request has this API key, tenant and conversation.' : 'No picker has reported a request here.';
+  const none = REQUESTER.some((name) => wanted.has(name)) ? 'No recent request has this API key, tenant and conversation.' : 'No picker or scheduler has reported a request here.';
   redraw(find('#requests .tools .faint'), latest.length ? `${count(rows.length)} of the latest ${count(latest.length)}${exact}` : none);
 }
 
@@ -215,6 +227,7 @@ export function explain(id, row) {
   redraw(find('#why h2'), `Request ${plain(id, 300)}`);
   showFacts(find('#why dl'), facts(row));
   find('#why .rows').hidden = !row?.endpoints.length;
+  hasCosts = !row?.is_reported;
   candidates.show(row?.endpoints ?? []);
   if (!find('#why').open) find('#why').showModal();
 }
@@ -234,7 +247,7 @@ function facts(row) {
     ['Time', joined(clock(row.decided_at_ms), row.queue_us && `${time(row.queue_us)} in the queue`, choice && `decided in ${time(row.decision_us)}`,
       result?.first_token_us && `first token after ${time(result.first_token_us)}`, result?.duration_us && `ended after ${time(result.duration_us)}`)],
     ['Model', plain(row.model)],
-    ['Choice', choice && `${plain(nameOf(choice.address))}, one of ${count(row.eligible)}: ${REASONS[row.reason] ?? plain(row.reason)}`],
+    ['Choice', choice && `${plain(nameOf(choice.address))}, one of ${count(row.eligible)}: ${(row.is_reported ? REPORTED_REASONS : REASONS)[row.reason] ?? plain(row.reason)}`],
     ['Hybrid model', row.endpoints.some((candidate) => candidate.attention_only_tokens) && ATTENTION_ONLY],
     ['Last tried', choice && engineOf(row) !== choice.address && plain(nameOf(engineOf(row)))],
     ['Prefill', row.prefill && plain(nameOf(row.prefill))],

@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
-use router_decision::{DecisionStats, FallbackReason};
+use proto_api::FallbackReason;
+use router_decision::DecisionStats;
 use scorer_analytics::history::SAMPLE_S;
 use scorer_server::QueryTotals;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common_openai::{Headers, RefusalResponse, Refused, Usage};
 use router_decision::{
     Decide as _, Decider, End, PREFILL_HEADER, RequestEvent, ResponseObserver, RouteRequest,
     Routed, Subset,
 };
-use router_openai::{Headers, RefusalResponse, Refused, Usage};
 use tokio::time::Instant;
 
 use super::pool::{number_at, number_in};

@@ -122,11 +122,22 @@ impl ScorerApi for SimulatedScorer {
         }
 
         // Without events, a scorer counts the tokens and knows no block size. It matches only the text.
+        let estimate = |by_text: v1::EndpointScore| v1::EndpointScore {
+            address: by_text.address,
+            cluster: by_text.cluster,
+            estimated_blocks: by_text.matched_blocks,
+            profile: v1::Profile::Text.into(),
+            ..Default::default()
+        };
         Ok(v1::ScoreResponse {
             prompt_tokens: answer.prompt_tokens,
+            estimated_prompt_tokens: request
+                .text_keys
+                .as_ref()
+                .map_or(0, |_| answer.prompt_tokens),
             unknown_candidates: asked.candidates.iter().map(ToString::to_string).collect(),
             unlisted_blocks: is_partial.then_some(0),
-            by_text: request.text_keys.as_ref().map(|_| Box::new(answer)),
+            endpoints: answer.endpoints.into_iter().map(estimate).collect(),
             ..Default::default()
         })
     }

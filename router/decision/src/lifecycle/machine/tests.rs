@@ -1,4 +1,4 @@
-use router_openai::ResponseFault;
+use common_openai::ResponseFault;
 
 use super::RequestEvent::*;
 use super::State::*;

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
+use common_openai::PromptHashes;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 use router_monitor::EngineId;
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 use super::recipients::{Recipient, Recipients};
 use super::{CONFIRMED_TTL, ConfirmedPrefix};
 use crate::memory::Placement;
-use crate::request::prompt_hashes::PromptHashes;
 
 /// The confirmed hashes, each counted once for each endpoint: some 20,000 new prompts of 10 KB, in about 60 MB at most.
 pub(super) const HASHES_MAX: usize = 1 << 19;

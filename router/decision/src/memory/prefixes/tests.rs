@@ -1,8 +1,8 @@
+use common_openai::PrefixHash;
 use router_monitor::EngineMetricsSample;
 
 use super::known::{CROWDED_HASHES, HASHES_MAX};
 use super::*;
-use crate::request::prompt_hashes::PrefixHash;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use super::*;
 use crate::Subset;
 use crate::request::BodyParseDepth;
-use router_openai::MULTIMODAL_ITEM_BYTES;
-use router_openai::{BodyDecoder, Headers};
+use common_openai::MULTIMODAL_ITEM_BYTES;
+use common_openai::{BodyDecoder, Headers};
 
 const CHAT: &str = "/v1/chat/completions";
 
@@ -27,7 +27,7 @@ async fn hashed_with(headers: &[(&str, &'static str)], path: &str, body: Value) 
     };
     let (view, decoder) = (PoolView::default(), BodyDecoder::default());
     let request = ParsedRequest::parse(&route, &view, &decoder, BodyParseDepth::Fields).await;
-    PromptHashes::of(&route, &request.ok().unwrap())
+    hash_prompt(&route, &request.ok().unwrap())
 }
 
 async fn hashed(path: &str, body: Value) -> PromptHashes {
@@ -284,7 +284,7 @@ async fn chats_keep_their_scorer_and_spread_despite_a_shared_system_prompt_or_id
             let mut messages = turns(texts);
             messages.insert(0, json!({"role": "system", "content": rules()}));
             let hashes = hashed_with(headers, CHAT, json!({"messages": messages})).await;
-            hashes.scorer_affinity().unwrap()
+            scorer_affinity(&hashes).unwrap()
         };
 
         let first_turn = affinity(&["Why?"]).await;
@@ -298,7 +298,7 @@ async fn a_growing_text_changes_its_scorer_once_for_each_doubling() {
     let mut affinities = Vec::new();
     for turn in 4..16 {
         let hashes = hashed("/v1/completions", json!({"prompt": rules().repeat(turn)})).await;
-        affinities.push(hashes.scorer_affinity().unwrap());
+        affinities.push(scorer_affinity(&hashes).unwrap());
     }
 
     affinities.dedup();

@@ -4,8 +4,8 @@ use std::num::NonZeroU32;
 use std::sync::Mutex;
 
 use common_live::LiveViewHub;
+use common_openai::Usage;
 use router_decision::{End, RequestEvent};
-use router_openai::Usage;
 
 use super::*;
 use crate::eventually;

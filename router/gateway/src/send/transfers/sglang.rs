@@ -3,9 +3,9 @@
 
 use std::pin::pin;
 
+use common_openai::TransferBodyBuilder;
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
 use router_monitor::PairWait;
-use router_openai::TransferBodyBuilder;
 use tokio::time::{sleep, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};

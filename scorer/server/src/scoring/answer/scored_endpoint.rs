@@ -28,6 +28,14 @@ pub struct ScoredEndpoint {
     /// The reusable tokens, each with its cache tier's weight.
     pub(crate) weighted_hit: f64,
     pub(crate) score: f64,
+    pub(crate) estimate: EstimatedPrefix,
+}
+
+/// The part of a prompt that estimated routes have at an endpoint.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct EstimatedPrefix {
+    pub(crate) keys: u32,
+    pub(crate) tokens: u32,
 }
 
 /// How prompts are cut into blocks, and what the blocks' keys are made of.
@@ -91,19 +99,15 @@ impl ScoredEndpoint {
             .saturating_add(self.attention_only_tokens())
     }
 
-    /// Whether the endpoint publishes events, and may hold more or less of the prompt than they say.
-    pub(crate) fn has_incomplete_events(&self) -> bool {
+    /// As [`EndpointScore::is_proven_complete`].
+    pub(crate) fn is_proven_complete(&self) -> bool {
         let identity = self.identity();
         let scored = EndpointScore {
             incarnation: identity.incarnation,
             last_event_us: identity.last_event_us,
             ..self.trust_only()
         };
-        scored.has_incomplete_events()
-    }
-
-    pub(crate) fn is_routed_only(&self) -> bool {
-        self.trust_only().trust() == v1::Trust::Estimated
+        scored.is_proven_complete()
     }
 
     /// The fields that say how far the score can be believed.
@@ -131,7 +135,7 @@ impl ScoredEndpoint {
 
     /// Whether both are the same [without their identities](Self::without_identity).
     #[inline]
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
         // All fields are named, so that a new one cannot be forgotten.
         let Self {
             publisher: _,
@@ -143,6 +147,7 @@ impl ScoredEndpoint {
             format,
             weighted_hit,
             score,
+            estimate,
         } = self;
 
         *held == other.held
@@ -151,9 +156,10 @@ impl ScoredEndpoint {
             && *format == other.format
             && weighted_hit.to_bits() == other.weighted_hit.to_bits()
             && score.to_bits() == other.score.to_bits()
+            && *estimate == other.estimate
     }
 
-    pub(super) fn without_identity(&self) -> EndpointScore {
+    pub(crate) fn without_identity(&self) -> EndpointScore {
         let block_size = self.block_size();
         let profile = self
             .format
@@ -182,6 +188,8 @@ impl ScoredEndpoint {
             profile: profile.into(),
             speculative_tokens: tokens(self.held.speculative),
             servable_tokens: tokens(self.held.servable),
+            estimated_tokens: self.estimate.tokens,
+            estimated_blocks: self.estimate.keys,
             ..self.trust_only()
         };
         scored.weighted(self.weighted_hit)
@@ -205,6 +213,7 @@ impl ScoredEndpoint {
             format,
             weighted_hit: 0.0,
             score: 0.0,
+            estimate: EstimatedPrefix::default(),
         }
     }
 
@@ -225,6 +234,7 @@ impl ScoredEndpoint {
             format: Some(format),
             weighted_hit: 0.0,
             score: (f64::from(blocks) / f64::from(prompt_blocks.max(1))).clamp(0.0, 1.0),
+            estimate: EstimatedPrefix::default(),
         }
     }
 }

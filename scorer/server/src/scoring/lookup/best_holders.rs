@@ -168,6 +168,8 @@ impl<'a> BestHolderSelector<'a> {
             }
         }
 
+        candidates.extend_from_slice(&self.query.further_holders);
+
         let unlisted = self.found.iter();
         let unlisted = unlisted.filter(|holding| !listed.contains(&holding.endpoint));
         BestCandidates {

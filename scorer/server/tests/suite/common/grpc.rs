@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use scorer_server::{ExtraServices, GrpcSettings, Routes, serve_grpc};
+use scorer_server::{ExtraServices, GrpcSettings, Reports, Routes, serve_grpc};
 use tokio::net::TcpListener;
 use tonic::transport::{Channel, Endpoint};
 
@@ -28,11 +28,12 @@ pub(crate) async fn serve_with(world: &World, routes: Arc<Routes>) -> Channel {
     scorer
         .metrics()
         .count_failures_of(&extra_services.failed_calls);
+    let reports = Reports::new(Arc::clone(&scorer), routes);
     tokio::spawn(serve_grpc(
         listener.into(),
         scorer,
         stores,
-        routes,
+        reports,
         extra_services,
         settings,
         world.stop.clone(),

@@ -42,7 +42,7 @@ fn at(engine: &RenderingEngine, query: ScoreQuery) -> ScoreQuery {
 
 fn of_picker(query: ScoreQuery) -> ScoreQuery {
     ScoreQuery {
-        fallback: Some(Default::default()),
+        text_keys: Some(Vec::new()),
         ..query
     }
 }

@@ -229,10 +229,9 @@ async fn engine_tokenization_asks_one_engine_per_rendering() {
         answer.warnings
     );
 
-    let fallback = Some(Default::default());
     let by_text = world
         .score(ScoreQuery {
-            fallback,
+            estimates: true,
             ..query()
         })
         .await
@@ -247,7 +246,7 @@ async fn engine_tokenization_asks_one_engine_per_rendering() {
         .describe(&pool(&[&vllm, &second, &too_old]));
     let answer = world
         .score(ScoreQuery {
-            fallback,
+            estimates: true,
             ..query()
         })
         .await

@@ -194,8 +194,10 @@ pub(crate) fn answer_http(
 /// The right that an HTTP or gRPC request needs. Probes carry no credentials, so they need none.
 /// The operator page's files need none either: the page asks for a token itself.
 fn needed_right(method: &Method, path: &str) -> Option<Right> {
-    const READS: [&str; 13] = [
+    const READS: [&str; 15] = [
         "/v1/score",
+        "/v1/routes/report",
+        "/kvatlas.v1.Routes/Report",
         "/v1/pick",
         "/kvatlas.v1.Picker/",
         "/query",
@@ -271,6 +273,9 @@ mod tests {
         assert_eq!(of(Method::POST, score), Some(Right::Ask));
         let of_sgl_router = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
         assert_eq!(of(Method::POST, of_sgl_router), Some(Right::Ask));
+        for report in ["/kvatlas.v1.Routes/Report", "/v1/routes/report"] {
+            assert_eq!(of(Method::POST, report), Some(Right::Ask));
+        }
         let record = "/kvatlas.v1.Routes/Record";
         assert_eq!(of(Method::POST, record), Some(Right::Write));
 

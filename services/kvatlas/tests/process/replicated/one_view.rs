@@ -13,17 +13,17 @@ use super::cluster::Cluster;
 use crate::browser::Browser;
 use crate::programs::{curl, parsed, prepare, run, text};
 
-const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "hi"}]}"#;
+pub(super) const CHAT: &str = r#"{"model": "q", "messages": [{"role": "user", "content": "hi"}]}"#;
 
 /// An engine of the model `q`, whose queue the test sets. Only its metrics show that it takes one of
 /// each prompt's three tokens from its cache.
-struct LoadedEngine {
-    address: String,
+pub(super) struct LoadedEngine {
+    pub(super) address: String,
     waiting: Arc<AtomicU32>,
 }
 
 impl LoadedEngine {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let waiting = Arc::<AtomicU32>::default();
         let shown = Arc::clone(&waiting);
         let tokens = AtomicU32::new(0);
@@ -121,7 +121,7 @@ fn gateway(engine: &str, flags: &[&str]) -> RunningKvatlas {
     gateway
 }
 
-fn printed(command: &[&str], url: &str) -> String {
+pub(super) fn printed(command: &[&str], url: &str) -> String {
     text(&run(&[command, &["--http", url]].concat()).stdout)
 }
 

@@ -11,6 +11,7 @@
 //! | check what the client tells an engine | [`SteeringFields`], [`connecting_field_in`] | `request` |
 //! | set a field that the client must not choose | [`with_member`] | `request` |
 //! | read the fields for the decision | [`BodyFields`] | `request` |
+//! | hash the prompt's text | [`PromptHashes`] | `prompt_hashes` |
 //! | refuse the request | [`Refused`], [`RefusalResponse`] | `refusal` |
 //! | rewrite the body for a KV transfer | [`TransferBodyBuilder`] | `transfer_bodies` |
 //! | add the prefill engine's part to the response | [`PrefillResponseFields`], [`Joiner`] | `response` |
@@ -19,6 +20,7 @@
 
 mod encoding;
 mod headers;
+mod prompt_hashes;
 mod refusal;
 mod request;
 mod response;
@@ -27,13 +29,15 @@ mod transfer_bodies;
 
 pub use encoding::{BodyDecoder, BodyText, has_unknown_coding, is_encoded, parse_body};
 pub use headers::{CLIENT_HEADER, Headers};
+pub use prompt_hashes::{PrefixHash, PromptHashes, PromptSource, STEP_PARTS, without_ignored};
 pub use refusal::{RESERVE, RefusalResponse, Refused, RefusedKind};
 pub use request::body::{BodyError, BodyFields, BodyMemberName, ChatMessageSpan};
 pub use request::connecting::connecting_field_in;
 pub use request::lenient::is_object;
 pub use request::member::with_member;
 pub use request::multimodal::{
-    MULTIMODAL_ITEM_BYTES, MultimodalItemWithUuid, text_bytes, with_hashed_multimodal_data,
+    BYTES_PER_TOKEN, MULTIMODAL_ITEM_BYTES, MultimodalItemPlace, MultimodalItemWithUuid,
+    text_bytes, with_hashed_multimodal_data,
 };
 pub use request::path::{ApiPath, names_model, plain_path};
 pub use request::steering::{

@@ -9,10 +9,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use memchr::memchr2;
 use proto_api::{PromptCheckpoint, PromptPart};
-use router_openai::BodyFields;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::prompt_hashes::PrefixHash;
+use super::PrefixHash;
+use crate::BodyFields;
 
 /// About 1 kB of a decision's report.
 const CHECKPOINTS_MAX: usize = 48;

@@ -6,6 +6,9 @@ use std::ops::Range;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+/// For a prompt whose tokens are unknown.
+pub const BYTES_PER_TOKEN: usize = 4;
+
 /// A longer string may be multimodal data, and then counts as this many bytes of text: 1,024 tokens, about
 /// the cost of an image.
 pub const MULTIMODAL_ITEM_BYTES: usize = 4096;
@@ -15,6 +18,13 @@ const HEAD_BYTES: usize = 1024;
 
 /// The members of a content part that only describe its data.
 const DESCRIPTIONS: [&str; 4] = ["type", "uuid", "detail", "format"];
+
+/// The [`text_bytes`] that follow the type of a multimodal content part.
+#[derive(Debug, Clone, Copy)]
+pub struct MultimodalItemPlace {
+    pub bytes_to_message_end: usize,
+    pub bytes_to_prompt_end: usize,
+}
 
 /// A content part with vLLM's `uuid`, by which a later request can name it without its data.
 pub struct MultimodalItemWithUuid {

@@ -12,7 +12,7 @@ use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::MultimodalItemWithUuid;
+use crate::{ApiPath, MultimodalItemPlace, MultimodalItemWithUuid, text_bytes};
 
 pub use scan::ChatMessageSpan;
 pub(super) use scan::{string_end, value_after_key};
@@ -273,6 +273,70 @@ impl BodyFields {
     pub fn at(&self, member: BodyMemberName) -> Option<Range<usize>> {
         let value = self.values[member as usize].clone()?;
         value.is_given.then_some(value.range)
+    }
+
+    /// A short member's JSON, without the quotes of a string. `bytes` must be the body that was read.
+    pub fn member<'a>(&self, bytes: &'a [u8], member: BodyMemberName) -> Option<&'a str> {
+        let json = str::from_utf8(&bytes[self.at(member)?]).ok()?;
+        let unquoted = json
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'));
+        Some(unquoted.unwrap_or(json))
+    }
+
+    /// The client's name for the conversation, as [`member`](Self::member) gives it.
+    pub fn conversation_name<'a>(&self, bytes: &'a [u8]) -> Option<&'a str> {
+        self.member(bytes, BodyMemberName::SessionId)
+            .or_else(|| self.member(bytes, BodyMemberName::CacheKey))
+    }
+
+    /// Whether the request asks for several answers.
+    pub fn has_several_samples(&self, bytes: &[u8]) -> bool {
+        let samples = self.member(bytes, BodyMemberName::Samples);
+        samples.is_some_and(|samples| samples.parse().is_ok_and(|samples: f64| samples > 1.0))
+    }
+
+    /// Where the body has the prompt's messages, text or token ids.
+    pub fn prompt_range(&self, path: ApiPath) -> Option<Range<usize>> {
+        let members: &[_] = match path {
+            ApiPath::Chat | ApiPath::Messages | ApiPath::OllamaChat => &[BodyMemberName::Messages],
+            ApiPath::Completion | ApiPath::OllamaGenerate => &[BodyMemberName::Prompt],
+            ApiPath::Responses => &[BodyMemberName::Input],
+            ApiPath::Generate => &[
+                BodyMemberName::TokenIds,
+                BodyMemberName::Text,
+                BodyMemberName::Prompt,
+            ],
+            ApiPath::Vertex | ApiPath::Named | ApiPath::Unknown => &[],
+        };
+        members.iter().find_map(|member| self.at(*member))
+    }
+
+    /// `None` unless a part of the prompt has a multimodal type.
+    pub fn first_multimodal_item(
+        &self,
+        bytes: &[u8],
+        path: ApiPath,
+    ) -> Option<MultimodalItemPlace> {
+        let prompt = self.prompt_range(path)?;
+        let mut types = self.multimodal_types.iter();
+        let start = *types.find(|position| prompt.contains(position))?;
+        let message_end = self.item_ends.iter().copied().find(|end| *end > start);
+
+        let strings_before = |end| {
+            self.multimodal_data
+                .partition_point(|string| string.start < end)
+        };
+        let bytes_until = |end| {
+            let strings = &self.multimodal_data[strings_before(start)..strings_before(end)];
+            text_bytes(&bytes[start..end], strings)
+        };
+        Some(MultimodalItemPlace {
+            bytes_to_message_end: bytes_until(
+                message_end.map_or(prompt.end, |end| end.min(prompt.end)),
+            ),
+            bytes_to_prompt_end: bytes_until(prompt.end),
+        })
     }
 
     /// The body with these members set, and every other byte as it was. `bytes` must be the body

@@ -1,0 +1,218 @@
+//! Takes other schedulers' reports of where their requests went.
+//!
+//! ```text
+//!  Report ─▶ the caller's budget ─▶ choices ─┬─▶ estimated routes ─▶ the store ─▶ every scorer
+//!                                            └─▶ decisions ─▶ this scorer, and by the live view the others
+//! ```
+//! The call waits for neither. Any caller with the permission `ask` may report, so nothing here may
+//! change what the index says of an engine's events.
+
+mod budget;
+mod choice;
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use common_live::LiveViewMember;
+use common_server::access::Caller;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use proto_api::v1::{Decision, RecordRouteRequest, RouteReportRequest, RouteReportResponse};
+use proto_api::{Failure, FailureKind, limits};
+use tokio::sync::Semaphore;
+
+use crate::routes::Routes;
+use crate::scorer::Scorer;
+use crate::view::Warnings;
+use budget::CallerBudgets;
+use choice::{InvalidReport, ReportedChoice};
+
+/// A larger call is read on a thread that may block, one at a time, so that no query waits for it.
+const INLINE_BYTES: usize = 64 << 10;
+
+/// A later route would come after its conversation's next turn.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest delay until the other scorers can explain a request.
+const FORWARD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Further decisions of one interval stay at this scorer.
+const UNFORWARDED_MAX: usize = 8192;
+
+/// Shared by all front ends.
+#[derive(Debug)]
+pub struct Reports {
+    scorer: Arc<Scorer>,
+    routes: Arc<Routes>,
+    budgets: CallerBudgets,
+    large_calls: Arc<Semaphore>,
+    /// Encoded decisions by their numbers. `None` without other scorers.
+    unforwarded: Mutex<Option<BTreeMap<u64, Bytes>>>,
+}
+
+/// What the reports of one call amount to.
+#[derive(Default)]
+struct Choices {
+    /// The last state of each request, encoded too, in the order of their first reports.
+    decisions: Vec<(Decision, Bytes)>,
+    routes: Vec<RecordRouteRequest>,
+    warnings: Warnings,
+}
+
+impl Reports {
+    pub fn new(scorer: Arc<Scorer>, routes: Arc<Routes>) -> Arc<Self> {
+        Arc::new(Self {
+            scorer,
+            routes,
+            budgets: CallerBudgets::default(),
+            large_calls: Arc::new(Semaphore::new(1)),
+            unforwarded: Mutex::new(None),
+        })
+    }
+
+    pub(crate) fn routes(&self) -> &Arc<Routes> {
+        &self.routes
+    }
+
+    /// Passes reported decisions on to the other scorers. Never returns.
+    pub async fn forward(self: Arc<Self>, member: Arc<LiveViewMember>) {
+        loop {
+            let decisions = self.unforwarded.lock().replace(BTreeMap::new());
+            let decisions: Vec<_> = decisions.unwrap_or_default().into_values().collect();
+            member.report(&decisions, Some(self.scorer.hub()));
+            tokio::time::sleep(FORWARD_INTERVAL).await;
+        }
+    }
+
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: RouteReportRequest,
+    ) -> Result<RouteReportResponse, Failure> {
+        let address = caller.address().map(|address| address.ip());
+        self.admit(address, request.reports.len())?;
+
+        let bytes: usize = request.reports.iter().map(|one| one.ticket.len()).sum();
+        if bytes <= INLINE_BYTES {
+            return Ok(self.apply(address, &request));
+        }
+
+        let permit = Arc::clone(&self.large_calls).acquire_owned().await;
+        let reports = Arc::clone(self);
+        let applied = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            reports.apply(address, &request)
+        });
+        let lost = |_| Failure::new(FailureKind::Internal, "the reports' worker has failed");
+        applied.await.map_err(lost)
+    }
+
+    fn admit(&self, caller: Option<IpAddr>, reports: usize) -> Result<(), Failure> {
+        if reports > limits::ROUTE_REPORTS {
+            self.count("invalid", reports);
+            let text = format!(
+                "the call has {reports} reports; send at most {} at a time",
+                limits::ROUTE_REPORTS
+            );
+            return Err(Failure::of_field(FailureKind::TooLarge, "reports", text));
+        }
+
+        self.budgets.admit(caller, reports).map_err(|pause| {
+            self.count("refused", reports);
+            let text = "this caller sends more than 10,000 reports or 250,000 keys of routes a second; \
+                        drop these reports, or spread them over more scorers";
+            Failure::new(FailureKind::Busy, text).with_retry_after(pause)
+        })
+    }
+
+    fn apply(&self, caller: Option<IpAddr>, request: &RouteReportRequest) -> RouteReportResponse {
+        let scheduler = match (request.scheduler.as_str(), caller) {
+            ("", Some(address)) => address.to_string(),
+            (name, _) => name.to_owned(),
+        };
+        let mut choices = self.read(request, &scheduler);
+
+        if !choices.routes.is_empty() && !self.routes.are_accepted() {
+            let text = "estimates are not recorded, because scorer.accept_routes is false";
+            choices.warnings.push(text);
+        } else if !choices.routes.is_empty() {
+            let keys = choices.routes.iter().map(|route| route.keys.len());
+            self.budgets.spend_on_keys(caller, keys.sum());
+            tokio::spawn(record(Arc::clone(&self.routes), choices.routes));
+        }
+
+        let (decisions, encoded): (Vec<_>, Vec<_>) = choices.decisions.into_iter().unzip();
+        if let Some(unforwarded) = &mut *self.unforwarded.lock() {
+            let room = UNFORWARDED_MAX.saturating_sub(unforwarded.len());
+            let numbers = decisions.iter().map(|decision| decision.number);
+            unforwarded.extend(numbers.zip(encoded).take(room));
+        }
+        self.scorer.report(decisions);
+
+        RouteReportResponse {
+            warnings: choices.warnings.into_texts(),
+        }
+    }
+
+    fn read(&self, request: &RouteReportRequest, scheduler: &str) -> Choices {
+        let mut choices = Choices::default();
+        let mut positions = BTreeMap::new();
+        let mut routed = HashSet::new();
+
+        for (index, report) in request.reports.iter().enumerate() {
+            let read = ReportedChoice::read(report, scheduler, self.scorer.engines());
+            let (choice, encoded) = match read.and_then(with_encoding) {
+                Ok(read) => read,
+                Err(error) => {
+                    self.count("invalid", 1);
+                    let text = format!("reports[{index}] is left out: {error}");
+                    choices.warnings.push(text);
+                    continue;
+                }
+            };
+            self.count("ok", 1);
+
+            // Only the first report of a choice records its routes.
+            let ReportedChoice { decision, routes } = choice;
+            let (number, address) = (decision.number, &decision.endpoints[0].address);
+            if !routes.is_empty()
+                && !self.scorer.decisions().has_chosen(number, address)
+                && routed.insert((number, address.clone()))
+            {
+                choices.routes.extend(routes);
+            }
+
+            let position = *positions.entry(number).or_insert(choices.decisions.len());
+            match choices.decisions.get_mut(position) {
+                Some(earlier) => *earlier = (decision, encoded),
+                None => choices.decisions.push((decision, encoded)),
+            }
+        }
+        choices
+    }
+
+    fn count(&self, result: &'static str, reports: usize) {
+        let counters = &self.scorer.metrics().reports;
+        let counter = counters.get_or_create(&[("result", result)]);
+        counter.inc_by(reports as u64);
+    }
+}
+
+/// Only a forged ticket makes a decision that other scorers would refuse.
+fn with_encoding(choice: ReportedChoice) -> Result<(ReportedChoice, Bytes), InvalidReport> {
+    let encoded = choice.decision.encoded();
+    if encoded.len() > limits::DECISION_BYTES {
+        return Err(InvalidReport::Ticket);
+    }
+    Ok((choice, encoded))
+}
+
+/// A failure shows in the metrics of routes.
+async fn record(routes: Arc<Routes>, requests: Vec<RecordRouteRequest>) {
+    let record =
+        |request: RecordRouteRequest| routes.record(request.try_into(), Some(ROUTE_TIMEOUT));
+    join_all(requests.into_iter().map(record)).await;
+}

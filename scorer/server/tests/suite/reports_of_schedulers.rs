@@ -1,0 +1,383 @@
+//! Other schedulers report their choices by the tickets of `Score`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::StatusCode;
+use scorer_server::{InstanceNames, Reports, Routes, http_routes, record_route};
+use serde_json::{Value, json};
+
+use crate::common::World;
+use crate::common::http::{get, post};
+use crate::estimates::{cache, chat, picture, world};
+
+const A: &str = "http://10.0.0.1:8000";
+const B: &str = "http://10.0.0.2:8000";
+
+struct Service {
+    world: World,
+    routes: Router,
+}
+
+impl Service {
+    async fn start() -> Self {
+        let world = world().await;
+        let writers = vec![Arc::clone(&world.store) as _];
+        let (routes, writing) = Routes::new(&world.scorer, "default".to_owned(), writers);
+        tokio::spawn(writing.run(world.stop.clone()));
+        Self::with(world, routes)
+    }
+
+    fn with(world: World, routes: Arc<Routes>) -> Self {
+        let reports = Reports::new(Arc::clone(&world.scorer), routes);
+        let routes = http_routes(Arc::clone(&world.scorer), InstanceNames::default());
+        let routes = routes.merge(record_route(reports));
+        Self { world, routes }
+    }
+
+    /// `query` has the model and the prompt.
+    async fn score(&self, mut query: Value) -> Value {
+        query["candidates"] = json!([A, B]);
+        let (status, answer) = post(&self.routes, "/v1/score?estimates=true", query).await;
+        assert_eq!(status, StatusCode::OK, "{answer}");
+        answer
+    }
+
+    /// Returns the warnings.
+    async fn report(&self, reports: Value) -> Value {
+        let body = json!({"scheduler": "mine", "reports": reports});
+        let (status, answer) = post(&self.routes, "/v1/routes/report", body).await;
+        assert_eq!(status, StatusCode::OK, "{answer}");
+        answer["warnings"].clone()
+    }
+
+    /// Scores the prompt, reports that it went to `endpoint`, and waits for the route.
+    async fn send(&self, query: &Value, endpoint: &str) {
+        let ticket = self.score(query.clone()).await["ticket"].take();
+        let sent = json!([{"ticket": ticket, "event": "sent", "endpoint": endpoint}]);
+        assert_eq!(self.report(sent).await, json!([]));
+
+        let has_route = async {
+            while !is_estimated_in_full(&self.score(query.clone()).await, endpoint) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let waited = tokio::time::timeout(Duration::from_secs(30), has_route).await;
+        waited.expect("a route");
+    }
+
+    async fn decisions(&self) -> Vec<Value> {
+        let (_, mut listed) = get(&self.routes, "/v1/decisions").await;
+        serde_json::from_value(listed["decisions"].take()).unwrap()
+    }
+}
+
+/// 0 if the endpoint has no such field, or no result.
+fn tokens(answer: &Value, endpoint: &str, field: &str) -> u64 {
+    let mut results = answer["endpoints"].as_array().unwrap().iter();
+    let result = results.find(|result| result["candidate"] == endpoint);
+    result
+        .and_then(|result| result[field].as_u64())
+        .unwrap_or(0)
+}
+
+fn is_estimated_in_full(answer: &Value, endpoint: &str) -> bool {
+    answer["estimated_prompt_tokens"] == tokens(answer, endpoint, "estimated_tokens") + 1
+}
+
+fn next_turn(body: &Value) -> Value {
+    let mut body = body.clone();
+    body["messages"].as_array_mut().unwrap().extend([
+        json!({"role": "assistant", "content": "A cat."}),
+        json!({"role": "user", "content": "Whose?"}),
+    ]);
+    body
+}
+
+fn data_url(seed: char, bytes: usize) -> String {
+    let data = format!("iVBORw0{seed}").repeat(bytes / 8);
+    format!("data:image/png;base64,{data}")
+}
+
+#[tokio::test]
+async fn reported_prompt_of_any_form_draws_its_next_turn_without_events() {
+    let service = Service::start().await;
+    let text = "Once upon a time. ".repeat(500);
+    let more = format!("{text} The end.");
+    let ids = Vec::from_iter(0..2_100);
+    let body = chat(&json!(text));
+    let with_system =
+        |text| json!({"system": text, "messages": [{"role": "user", "content": "Hi"}]});
+
+    for (form, first, next) in [
+        ("chat", body.clone(), next_turn(&body)),
+        ("text", json!(text), json!(more)),
+        ("tokens", json!(ids[..2_000]), json!(ids)),
+        (
+            "completion",
+            json!({"prompt": text}),
+            json!({"prompt": more}),
+        ),
+        (
+            "responses",
+            json!({"input": text.to_uppercase()}),
+            json!({"input": more.to_uppercase()}),
+        ),
+        (
+            "messages",
+            with_system(&more),
+            next_turn(&with_system(&more)),
+        ),
+    ] {
+        for model in ["m", "bare", "nobody"] {
+            service.send(&json!({"model": model, form: first}), B).await;
+
+            let answer = service.score(json!({"model": model, form: next})).await;
+
+            let whole = answer["estimated_prompt_tokens"].as_u64().unwrap();
+            let at_b = tokens(&answer, B, "weighted_tokens");
+            assert!(
+                at_b * 10 > whole * 8 && at_b < whole,
+                "{form} {model}: {at_b} of {whole}"
+            );
+            assert_eq!(tokens(&answer, B, "reusable_tokens"), 0);
+            assert_eq!(tokens(&answer, A, "weighted_tokens"), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn reported_prompt_draws_none_of_another_salt_adapter_or_model() {
+    let service = Service::start().await;
+    let body = chat(&json!("hi"));
+    service.send(&json!({"model": "m", "chat": body}), B).await;
+    let mut salted = body.clone();
+    salted["cache_salt"] = json!("s");
+
+    for other in [
+        json!({"model": "bare", "chat": body}),
+        json!({"model": "m", "chat": body, "cache_salt": "s"}),
+        json!({"model": "m", "chat": body, "lora": "a"}),
+        json!({"model": "m", "chat": salted}),
+    ] {
+        assert_eq!(service.score(other).await["endpoints"], json!([]));
+    }
+}
+
+#[tokio::test]
+async fn reported_picture_outweighs_a_system_prompt_that_all_engines_hold() {
+    let service = Service::start().await;
+    let query = |body: &Value| json!({"model": "m", "chat": body});
+
+    for [own, other] in [
+        [data_url('A', 40_000), data_url('B', 40_000)],
+        ["http://a/cat.png", "http://a/dog.png"].map(String::from),
+    ] {
+        let [own, other] = [own, other].map(|url| chat(&picture(&url)));
+        for address in ["10.0.0.1:8000", "10.0.0.2:8000"] {
+            cache(&service.world, address, &own, 1.0).await;
+        }
+        service.send(&query(&other), A).await;
+        service.send(&query(&own), B).await;
+
+        let answer = service.score(query(&next_turn(&own))).await;
+
+        let [at_a, at_b] = [A, B].map(|engine| tokens(&answer, engine, "weighted_tokens"));
+        assert_eq!(answer["endpoints"][0]["candidate"], B);
+        assert!(at_b > at_a + 900, "{at_a} and {at_b}");
+        assert_eq!(
+            tokens(&answer, A, "reusable_tokens"),
+            tokens(&answer, B, "reusable_tokens")
+        );
+    }
+}
+
+#[tokio::test]
+async fn picture_cut_to_its_last_4096_bytes_has_the_same_estimate() {
+    let service = Service::start().await;
+    let whole = data_url('A', 100_000);
+    let query = |url: &str| json!({"model": "m", "chat": chat(&picture(url))});
+    service.send(&query(&whole), B).await;
+
+    let answer = service.score(query(&whole[whole.len() - 4096..])).await;
+
+    assert!(is_estimated_in_full(&answer, B), "{answer}");
+}
+
+#[tokio::test]
+async fn report_shows_the_choice_with_predicted_and_reported_tokens_and_the_cause_of_a_miss() {
+    let service = Service::start().await;
+    let body = chat(&json!("hi"));
+    cache(&service.world, "10.0.0.1", &body, 1.0).await;
+    cache(&service.world, "10.0.0.2", &body, 0.25).await;
+    let revision = service.score(json!({"model": "m", "chat": body})).await["revision"].take();
+
+    let answer = service
+        .score(json!({"model": "m", "chat": body, "request_id": "r"}))
+        .await;
+    let (prompt, cached) = (
+        &answer["prompt_tokens"],
+        tokens(&answer, B, "reusable_tokens"),
+    );
+    let sent = json!({"ticket": answer["ticket"], "event": "sent", "endpoint": B});
+    let done = json!({"ticket": answer["ticket"], "event": "done", "endpoint": B,
+        "prompt_tokens": prompt, "cached_tokens": cached, "first_token_ms": 7});
+    // The first report also comes last, as it may through another scorer.
+    service.report(json!([sent, done])).await;
+    service.report(json!([sent])).await;
+
+    let [decision] = &service.decisions().await[..] else {
+        panic!("not one decision");
+    };
+    let named = ["request_id", "picker", "reason", "exact"].map(|name| &decision[name]);
+    assert_eq!(json!(named), json!(["r", "mine", "spill", true]));
+    let addresses = decision["endpoints"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| &one["address"]);
+    assert_eq!(
+        json!(Vec::from_iter(addresses)),
+        json!(["10.0.0.2:8000", "10.0.0.1"])
+    );
+    let result = ["predicted_tokens", "cached_tokens", "first_token_us"]
+        .map(|name| &decision["result"][name]);
+    assert_eq!(json!(result), json!([cached, cached, 7_000]));
+    let elsewhere = tokens(&answer, A, "reusable_tokens") - cached;
+    assert_eq!(decision["causes"]["held_elsewhere"], elsewhere);
+
+    // Events tell all here, so only the next report writes to the store.
+    service
+        .send(&json!({"model": "bare", "chat": body}), A)
+        .await;
+    let after = service.score(json!({"model": "m", "chat": body})).await;
+    assert_eq!(after["revision"], revision.as_u64().unwrap() + 1);
+}
+
+#[tokio::test]
+async fn report_finds_the_result_of_any_engine_in_a_large_pool() {
+    let service = Service::start().await;
+    let body = chat(&json!("hi"));
+    let addresses = Vec::from_iter((100..160).map(|host| format!("10.0.1.{host}:8000")));
+    for address in &addresses {
+        cache(&service.world, address, &body, 0.5).await;
+    }
+
+    let query = json!({"model": "m", "chat": body, "candidates": addresses, "estimates": true});
+    let (_, answer) = post(&service.routes, "/v1/score", query).await;
+    let done = json!([{"ticket": answer["ticket"], "event": "done", "endpoint": addresses[59]}]);
+    service.report(done).await;
+
+    let decision = &service.decisions().await[0];
+    assert_eq!(decision["result"]["served_by"], addresses[59]);
+    assert_eq!(
+        decision["result"]["predicted_tokens"],
+        answer["endpoints"][59]["reusable_tokens"]
+    );
+    assert_eq!(
+        (&decision["reason"], &decision["eligible"]),
+        (&json!("load"), &json!(60))
+    );
+}
+
+#[tokio::test]
+async fn false_usage_in_reports_changes_no_trust() {
+    let service = Service::start().await;
+    let body = chat(&json!("hi"));
+    cache(&service.world, "10.0.0.1:8000", &body, 1.0).await;
+    let query = json!({"model": "m", "chat": body});
+    tokio::time::pause();
+
+    for _ in 0..50 {
+        let ticket = service.score(query.clone()).await["ticket"].take();
+        let done = json!([{"ticket": ticket, "event": "done", "endpoint": A, "cached_tokens": 0}]);
+        service.report(done).await;
+    }
+    // An event from after the requests lets the scorer judge their hits.
+    service
+        .world
+        .clock
+        .store(u64::MAX / 4, std::sync::atomic::Ordering::Relaxed);
+    cache(&service.world, "10.0.0.1:8000", &body, 1.0).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    assert_eq!(service.score(query).await["endpoints"][0]["trust"], "exact");
+}
+
+#[tokio::test]
+async fn invalid_report_is_named_and_spares_the_others() {
+    let service = Service::start().await;
+    let ticket = service.score(json!({"model": "m", "text": "hi"})).await["ticket"].take();
+
+    let warnings = service
+        .report(json!([
+            {"ticket": "", "event": "sent", "endpoint": A},
+            {"ticket": ticket, "event": "sent", "endpoint": "ftp://x/y"},
+            {"ticket": ticket, "event": "failed", "endpoint": A, "status": 200},
+            {"ticket": ticket, "event": "failed", "endpoint": A, "status": 503},
+        ]))
+        .await;
+
+    let warnings: Vec<String> = serde_json::from_value(warnings).unwrap();
+    assert_eq!(warnings.len(), 3, "{warnings:?}");
+    for (index, cause) in ["the ticket", "endpoint", "status is 200"]
+        .iter()
+        .enumerate()
+    {
+        let expected = format!("reports[{index}] is left out: {cause}");
+        assert!(
+            warnings[index].starts_with(&expected),
+            "{}",
+            warnings[index]
+        );
+    }
+    assert_eq!(service.decisions().await[0]["result"]["status"], 503);
+}
+
+#[tokio::test]
+async fn scorer_that_takes_no_routes_keeps_the_decision_and_says_so() {
+    let world = world().await;
+    let routes = Routes::refusing(&world.scorer, String::new());
+    let service = Service::with(world, routes);
+    let query = json!({"model": "m", "chat": chat(&json!("hi"))});
+    let ticket = service.score(query).await["ticket"].take();
+
+    let sent = json!([{"ticket": ticket, "event": "sent", "endpoint": A}]);
+    let warnings = service.report(sent).await;
+
+    assert!(
+        warnings[0]
+            .as_str()
+            .unwrap()
+            .contains("scorer.accept_routes")
+    );
+    assert_eq!(service.decisions().await.len(), 1);
+}
+
+#[tokio::test]
+async fn flood_of_reports_is_refused_while_score_is_answered() {
+    let service = Service::start().await;
+    let query = json!({"model": "m", "text": "hi"});
+    let ticket = service.score(query.clone()).await["ticket"].take();
+    let report = json!({"ticket": ticket, "event": "sent", "endpoint": A});
+    let call = async |reports| {
+        let body = json!({"reports": vec![&report; reports]});
+        post(&service.routes, "/v1/routes/report", body)
+            .await
+            .0
+            .as_u16()
+    };
+
+    tokio::time::pause();
+    assert_eq!(call(1_025).await, 413);
+    let mut statuses = Vec::new();
+    for _ in 0..30 {
+        statuses.push(call(250).await);
+    }
+
+    assert_eq!(statuses, [vec![200; 21], vec![429; 9]].concat());
+    service.score(query).await;
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert_eq!(call(250).await, 200);
+}
