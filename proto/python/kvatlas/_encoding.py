@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import struct
+from array import array
 from binascii import b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -85,7 +86,8 @@ def _little_endian(tokens: Any) -> bytes:
             if is_row and (ids.size == 0 or (ids.dtype.kind in "iu" and 0 <= ids.min() and ids.max() <= 0xFFFFFFFF)):
                 return bytes(ids.astype("<u4").tobytes())
             seen = f"an array of {ids.dtype} with the shape {ids.shape}, or numbers out of range"
-        elif isinstance(tokens, Sequence) and not isinstance(tokens, (str, bytes, bytearray)):
+        # An `array` is no `Sequence` in Python 3.9.
+        elif isinstance(tokens, (Sequence, array)) and not isinstance(tokens, (str, bytes, bytearray)):
             return struct.pack(f"<{len(tokens)}I", *tokens)
         else:
             seen = f"a {type(tokens).__name__}"
