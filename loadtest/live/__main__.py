@@ -16,6 +16,8 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python3 loadtest/live", description=__doc__)
     parser.add_argument("scenarios", nargs="*", default=["*"], help="names or patterns, as in 'vllm-*'; default: all")
     parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
+    picker_help = "llm-d's endpoint picker with the plugin, for `vllm-llm-d`; default: %(default)s"
+    parser.add_argument("--llm-d", type=Path, default=REPOSITORY / "target/epp", help=picker_help)
     parser.add_argument("--folder", type=Path, default=target / "live", help="needs 7 GB; default: %(default)s")
     parser.add_argument("--python", help="a Python 3.12 for the engines, if python3.12 is not on the path")
     parser.add_argument("--keep", action="store_true", help="leave the engines running for the next run")
@@ -45,9 +47,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     from suite import play_all
 
+    kvatlas, llm_d_picker = args.kvatlas.resolve(), args.llm_d.resolve()
     try:
         sys.exit(
-            0 if play_all(installation, args.kvatlas.resolve(), args.scenarios, args.keep, args.idle_seconds) else 1
+            0 if play_all(installation, kvatlas, llm_d_picker, args.scenarios, args.keep, args.idle_seconds) else 1
         )
     except Failure as failure:
         sys.exit(str(failure))

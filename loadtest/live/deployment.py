@@ -8,6 +8,7 @@ from processes import Server
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 SCORERS = [f"{host}:8090" for host in HOSTS[:2]]
+SCORERS_GRPC = [f"{host}:50051" for host in HOSTS[:2]]
 SGL_ROUTER_PORTS = [f"{host}:50052" for host in HOSTS[:2]]
 # Envoy may have port 8080.
 GATEWAYS = [f"{host}:8081" for host in HOSTS[:2]]
@@ -32,7 +33,7 @@ class Deployment:
         self._environment = environment
         self._settings = {
             **({} if settings.get("store.backend") == "redis" else RAFT),
-            "epp.scorers": [f"{host}:50051" for host in HOSTS[:2]],
+            "epp.scorers": SCORERS_GRPC,
             # A busy machine then decides as an idle one.
             "epp.scorer_timeout": "10s",
             "epp.serve.decision_timeout": "20s",
@@ -55,7 +56,7 @@ class Deployment:
         for index, host in enumerate(HOSTS[:2]):
             servers += [
                 self.server("ingestor", index + 1, f"{host}:7501", [f"--bind=tcp://{host}:5557"]),
-                self.server("scorer", index + 1, SCORERS[index], [f"--grpc={host}:50051"]),
+                self.server("scorer", index + 1, SCORERS[index], [f"--grpc={SCORERS_GRPC[index]}"]),
                 self.server("gateway", index + 1, PICKERS[index], [f"--listen={GATEWAYS[index]}"]),
             ]
         return servers

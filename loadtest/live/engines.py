@@ -47,6 +47,7 @@ SGL_ROUTER_WARM_ENGINES = {16: ("sglang-warm-a", "sglang-warm-b"), 1: ("sglang-u
 # The keys are the numbers of ranks.
 SNAPSHOT_ENGINES = {1: "sglang-snapshots", 2: "sglang-snapshots-ranks"}
 TENANT_ENGINES = ("vllm-tenants", "sglang-tenants")
+LLM_D_ENGINES = ("vllm-llm-d-a", "vllm-llm-d-b")
 PAGE_TOKENS = 16
 RANKS = 2
 # The messages in a replay that has wrapped around.
@@ -113,12 +114,18 @@ def with_published_tokenizer(installation: Installation) -> Server:
 
 
 def with_vision(installation: Installation) -> list[Server]:
-    folder = vision_model(installation)
+    folder, flags = vision_model(installation), "--limit-mm-per-prompt.video 0"
     engines = [
-        vllm(installation, "vllm-vision", 8000, FREE_PORTS, "--limit-mm-per-prompt.video 0", model=folder),
+        vllm(installation, "vllm-vision", 8000, FREE_PORTS, flags, model=folder),
         sglang(installation, "sglang-vision", 8003, fixed_ports(5577)),
     ]
     engines[1].command += ["--model-path", str(folder), "--page-size", "16"]
+
+    # These caches hold all prompts of a scenario.
+    flags += f" --num-gpu-blocks-override {16 * CACHE_TOKENS // 32}"
+    for port, name in enumerate(LLM_D_ENGINES, start=8000):
+        engines.append(vllm(installation, name, port, FREE_PORTS, flags, model=folder))
+
     for server in engines:
         server.command += ["--load-format", "dummy", "--served-model-name", VISION_MODEL]
     return engines

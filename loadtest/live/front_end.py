@@ -53,8 +53,7 @@ class FrontEnd:
         files.mkdir()
         environment = {**self._servers[0].environment, "TMPDIR": str(files)}
         entry = Server("entry", self._folder, ENTRY_CLIENTS, "/health", command, environment)
-        self._servers.append(entry)
-        start_all([entry])
+        self.start_beside([entry])
 
     def file(self, name: str, text: str) -> Path:
         """Writes a file into the scenario's folder."""
@@ -69,10 +68,20 @@ class FrontEnd:
         self._servers = [*deployment.replicated(), picker, self._envoy()]
         start_all(self._servers)
 
+    def start_index(self, models: list[dict[str, str]]) -> None:
+        """Starts the replicated index without gateways."""
+        self._servers = self._index(models)
+        start_all(self._servers)
+
+    def start_beside(self, servers: list[Server]) -> None:
+        """Starts further servers, which end with the front end."""
+        self._servers += servers
+        start_all(servers)
+
     def start_for_sgl_router(self) -> dict[str, Server]:
         """Starts the replicated index without gateways, and returns its processes by name."""
-        deployment = self._deployment([{"name": MODEL, "source": MODEL, "server": "sglang", "profile": "engine"}])
-        servers = {server.name: server for server in deployment.replicated() if "gateway" not in server.name}
+        model = {"name": MODEL, "source": MODEL, "server": "sglang", "profile": "engine"}
+        servers = {server.name: server for server in self._index([model])}
         for number, address in enumerate(SGL_ROUTER_PORTS, start=1):
             settings = json.dumps({"model": MODEL, "listen": address})
             servers[f"scorer-{number}"].command.append(f"--set=scorer.sgl_router={settings}")
@@ -83,12 +92,14 @@ class FrontEnd:
 
     def start_without_ingestors(self) -> list[Server]:
         """Starts the store and the scorers of the replicated index, and returns its ingestors."""
-        deployment = self._deployment([{"name": MODEL, "source": MODEL}])
-        self._servers = [server for server in deployment.replicated() if "gateway" not in server.name]
+        self._servers = self._index([{"name": MODEL, "source": MODEL}])
         ingestors = [server for server in self._servers if "ingestor" in server.name]
 
         start_all([server for server in self._servers if server not in ingestors])
         return ingestors
+
+    def _index(self, models: list[dict[str, str]]) -> list[Server]:
+        return [server for server in self._deployment(models).replicated() if "gateway" not in server.name]
 
     def _deployment(self, models: list[dict[str, str]]) -> Deployment:
         home = hub_home(self._installation, "kvatlas", template_with_tools())

@@ -38,11 +38,15 @@ DRAWN_DEVIATION = 0.25
 VISION_TEMPLATE = """
 {%- for message in messages %}<|im_start|>{{ message.role }}{{ '\\n' }}
     {%- if message.content is string %}{{ message.content }}
-    {%- else %}
+    {%- elif message.content %}
         {%- for part in message.content %}
             {%- if part.type == 'text' %}{{ part.text }}{% else %}<|vision_start|><|image_pad|><|vision_end|>{% endif %}
         {%- endfor %}
-    {%- endif %}<|im_end|>{{ '\\n' }}
+    {%- endif %}
+    {%- if loop.first and tools %}<tools>{{ tools | tojson }}</tools>{% endif %}
+    {%- for call in message.tool_calls or [] %}
+        {{- '<tool_call>' + call.function.name }} {{ call.function.arguments | tojson }}</tool_call>
+    {%- endfor %}<|im_end|>{{ '\\n' }}
 {%- endfor %}
 {%- if add_generation_prompt %}<|im_start|>assistant{{ '\\n' }}{% endif %}"""
 # Qwen2-VL's tokens, by their fields in config.json.

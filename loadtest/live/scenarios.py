@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from engines import ADMIN_KEY
 from front_end import FrontEnd
@@ -26,6 +27,8 @@ class Run:
     front_end: FrontEnd
     traffic: Traffic
     idle_seconds: float
+    # llm-d's endpoint picker with the plugin.
+    llm_d: Path
     violations: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

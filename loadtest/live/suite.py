@@ -10,6 +10,7 @@ import apart
 import causes
 import full_batch
 import litellm_proxy
+import llm_d
 import lmcache_chats
 import pictures
 import quickstart
@@ -47,6 +48,7 @@ SCENARIOS = {
     **two_kinds.SCENARIOS,
     **tenants.SCENARIOS,
     **pictures.SCENARIOS,
+    **llm_d.SCENARIOS,
     **real_text.SCENARIOS,
     **sgl_router.SCENARIOS,
     **sgl_router_chats.SCENARIOS,
@@ -62,7 +64,9 @@ SCENARIOS = {
 COLUMNS = ("scenario", "requests", "exact", "with tools", "hits", "prefix lost", "moved", "violations", "seconds")
 
 
-def play_all(installation: Installation, kvatlas: Path, patterns: list[str], keep: bool, idle_seconds: float) -> bool:
+def play_all(
+    installation: Installation, kvatlas: Path, llm_d_picker: Path, patterns: list[str], keep: bool, idle_seconds: float
+) -> bool:
     """Returns whether everything held. With `keep` the last scenario's engines go on running."""
     for pattern in patterns:
         if not any(fnmatch(name, pattern) for name in SCENARIOS):
@@ -76,7 +80,7 @@ def play_all(installation: Installation, kvatlas: Path, patterns: list[str], kee
             print(name, flush=True)
             needed = run_only(engines, SCENARIOS[name].engines)
             front_end = FrontEnd(installation, kvatlas, needed, installation.root / "run/scenarios" / name)
-            run = Run(installation, needed, front_end, Traffic(front_end), idle_seconds)
+            run = Run(installation, needed, front_end, Traffic(front_end), idle_seconds, llm_d_picker)
             began = time.monotonic()
             play(name, run)
             rows.append((name, *figures(run), len(run.violations), round(time.monotonic() - began)))
