@@ -59,23 +59,15 @@ impl Decisions {
         }
     }
 
-    /// Shows `counter` the reports that are about to be [kept](Self::keep).
-    pub fn count(&self, reported: &[Decision], counter: &dyn DecisionCounter) {
-        let state = self.state.lock();
-        for decision in reported {
-            let earlier = state.ring.summary(decision.number);
-            // A picker may report an end twice.
-            if earlier.is_some_and(|earlier| earlier.has_ended) {
-                continue;
-            }
-            let is_new = !decision.reported_before && !state.ring.has(decision.number);
-            counter.count(decision, is_new);
-        }
-    }
-
     /// Stores reported decisions, with the tokens and causes of those that have ended. A known
     /// number replaces the earlier report. Causes are summed by the base models that `bases` gives.
-    pub fn keep(&self, reported: Vec<Decision>, bases: &BTreeMap<String, String>) {
+    /// `counter` sees each request's beginning and end once.
+    pub fn keep(
+        &self,
+        reported: Vec<Decision>,
+        bases: &BTreeMap<String, String>,
+        counter: Option<&dyn DecisionCounter>,
+    ) {
         let DecisionsState {
             ring,
             prompts,
@@ -86,8 +78,15 @@ impl Decisions {
         for mut decision in reported {
             // Another scheduler's two reports may pass different scorers, and so change their order.
             let earlier = ring.summary(decision.number);
-            if decision.result.is_none() && earlier.is_some_and(|earlier| earlier.has_ended) {
+            let has_ended = earlier.is_some_and(|earlier| earlier.has_ended);
+            if has_ended && decision.result.is_none() {
                 continue;
+            }
+            if !has_ended && let Some(counter) = counter {
+                counter.count(
+                    &decision,
+                    !decision.reported_before && !ring.has(decision.number),
+                );
             }
 
             let checkpoints = std::mem::take(&mut decision.marks);
@@ -188,13 +187,14 @@ mod tests {
         decisions.keep(
             (0..CAPACITY as u64 + 2).map(decision).collect(),
             &BTreeMap::new(),
+            None,
         );
 
         let ended = Decision {
             result: Some(DecisionResult::default()),
             ..decision(3)
         };
-        decisions.keep(vec![ended.clone()], &BTreeMap::new());
+        decisions.keep(vec![ended.clone()], &BTreeMap::new(), None);
 
         let all = decisions.latest(&DecisionFilter::default(), usize::MAX);
         assert_eq!(all.len(), CAPACITY);
@@ -217,7 +217,7 @@ mod tests {
 
         for (round, result) in [(1, None), (2, Some(DecisionResult::default()))] {
             let reported = long(result);
-            decisions.keep(vec![reported.clone()], &BTreeMap::new());
+            decisions.keep(vec![reported.clone()], &BTreeMap::new(), None);
             assert_eq!(
                 decisions.latest(&DecisionFilter::of_request("long"), 9),
                 std::slice::from_ref(&reported)
@@ -226,6 +226,7 @@ mod tests {
             decisions.keep(
                 (round * many..(round + 1) * many).map(decision).collect(),
                 &BTreeMap::new(),
+                None,
             );
             assert_eq!(
                 decisions.latest(&DecisionFilter::of_request("long"), 9),
@@ -240,7 +241,7 @@ mod tests {
         let rate = |now| decisions.requests_per_second(now).into_values().next();
         assert_eq!(rate(0), None);
 
-        decisions.keep((0..100).map(decision).collect(), &BTreeMap::new());
+        decisions.keep((0..100).map(decision).collect(), &BTreeMap::new(), None);
         let few = rate(RATE_WINDOW_MS).unwrap();
         assert!((few - 10.0).abs() < 0.001, "{few}");
         assert_eq!(rate(RATE_WINDOW_MS + 100), None);
@@ -249,6 +250,7 @@ mod tests {
         decisions.keep(
             (0..CAPACITY as u64).map(decision).collect(),
             &BTreeMap::new(),
+            None,
         );
         let busy = rate(CAPACITY as u64).unwrap();
         assert!((busy - 1000.0).abs() < 1.0, "{busy}");

@@ -10,7 +10,7 @@
 mod budget;
 mod choice;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,15 +49,16 @@ pub struct Reports {
     routes: Arc<Routes>,
     budgets: CallerBudgets,
     large_calls: Arc<Semaphore>,
-    /// Encoded decisions by their numbers. `None` without other scorers.
-    unforwarded: Mutex<Option<BTreeMap<u64, Bytes>>>,
+    /// Encoded decisions. `None` without other scorers.
+    unforwarded: Mutex<Option<Vec<Bytes>>>,
 }
 
 /// What the reports of one call amount to.
 #[derive(Default)]
 struct Choices {
-    /// The last state of each request, encoded too, in the order of their first reports.
-    decisions: Vec<(Decision, Bytes)>,
+    decisions: Vec<Decision>,
+    /// The same decisions, for the other scorers.
+    encoded: Vec<Bytes>,
     routes: Vec<RecordRouteRequest>,
     warnings: Warnings,
 }
@@ -80,9 +81,8 @@ impl Reports {
     /// Passes reported decisions on to the other scorers. Never returns.
     pub async fn forward(self: Arc<Self>, member: Arc<LiveViewMember>) {
         loop {
-            let decisions = self.unforwarded.lock().replace(BTreeMap::new());
-            let decisions: Vec<_> = decisions.unwrap_or_default().into_values().collect();
-            member.report(&decisions, Some(self.scorer.hub()));
+            let decisions = self.unforwarded.lock().replace(Vec::new());
+            member.report(&decisions.unwrap_or_default(), Some(self.scorer.hub()));
             tokio::time::sleep(FORWARD_INTERVAL).await;
         }
     }
@@ -144,13 +144,11 @@ impl Reports {
             tokio::spawn(record(Arc::clone(&self.routes), choices.routes));
         }
 
-        let (decisions, encoded): (Vec<_>, Vec<_>) = choices.decisions.into_iter().unzip();
         if let Some(unforwarded) = &mut *self.unforwarded.lock() {
             let room = UNFORWARDED_MAX.saturating_sub(unforwarded.len());
-            let numbers = decisions.iter().map(|decision| decision.number);
-            unforwarded.extend(numbers.zip(encoded).take(room));
+            unforwarded.extend(choices.encoded.into_iter().take(room));
         }
-        self.scorer.report(decisions);
+        self.scorer.report(choices.decisions);
 
         RouteReportResponse {
             warnings: choices.warnings.into_texts(),
@@ -159,11 +157,10 @@ impl Reports {
 
     fn read(&self, request: &RouteReportRequest, scheduler: &str) -> Choices {
         let mut choices = Choices::default();
-        let mut positions = BTreeMap::new();
         let mut routed = HashSet::new();
 
         for (index, report) in request.reports.iter().enumerate() {
-            let read = ReportedChoice::read(report, scheduler, self.scorer.engines());
+            let read = ReportedChoice::read(report, scheduler, &self.scorer);
             let (choice, encoded) = match read.and_then(with_encoding) {
                 Ok(read) => read,
                 Err(error) => {
@@ -185,11 +182,8 @@ impl Reports {
                 choices.routes.extend(routes);
             }
 
-            let position = *positions.entry(number).or_insert(choices.decisions.len());
-            match choices.decisions.get_mut(position) {
-                Some(earlier) => *earlier = (decision, encoded),
-                None => choices.decisions.push((decision, encoded)),
-            }
+            choices.decisions.push(decision);
+            choices.encoded.push(encoded);
         }
         choices
     }

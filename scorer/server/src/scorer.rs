@@ -288,9 +288,6 @@ impl Scorer {
 
     /// Keeps a picker's decisions, and checks their predictions against what engines reported.
     pub fn report(&self, mut decisions: Vec<Decision>) {
-        if let Some(counter) = self.counter.get() {
-            self.decisions.count(&decisions, &**counter);
-        }
         check_hits(&self.scoring.resolver, &decisions);
 
         // With disaggregated prefill, the chosen endpoint gets its blocks by a KV transfer.
@@ -308,7 +305,8 @@ impl Scorer {
         }
 
         let bases = self.base_models(&decisions);
-        self.decisions.keep(decisions, &bases);
+        let counter = self.counter.get().map(|counter| &**counter);
+        self.decisions.keep(decisions, &bases, counter);
     }
 
     /// The base model of each name that is known. Adapters are too many to have sums of their own.
@@ -458,6 +456,7 @@ impl Scorer {
         limits: WaitLimits<'_>,
     ) -> Result<UnencodedScoreResponse, ScoreError> {
         let wants_trace = query.include_trace;
+        let is_cut = query.limit.is_some() || query.best_holders > 0;
         query.include_trace |= query.estimates;
         let estimates = self.scoring.estimates(&text, &mut query);
         let mut query = Arc::new(query);
@@ -489,7 +488,7 @@ impl Scorer {
 
         if query.estimates {
             let took = limits.arrival.time.elapsed();
-            outcome.answer.ticket = tickets::issue(&query, text, &outcome, took);
+            outcome.answer.ticket = tickets::issue(&query, text, &outcome, is_cut, took);
         }
         outcome.answer.trace.take_if(|_| !wants_trace);
         Ok(outcome)

@@ -14,11 +14,12 @@ use crate::scoring::{ScoredEndpoint, UnencodedScoreResponse};
 /// The results that a ticket has by name.
 pub(crate) const ENDPOINTS_MAX: usize = 32;
 
-/// `outcome` must have its estimates and its trace.
+/// `outcome` must have its estimates and its trace. `is_cut` says that it may leave engines out.
 pub(crate) fn issue(
     query: &ScoreQuery,
     text: PromptText,
     outcome: &UnencodedScoreResponse,
+    is_cut: bool,
     took: Duration,
 ) -> String {
     let answer = &outcome.answer;
@@ -44,7 +45,7 @@ pub(crate) fn issue(
 
     let listed = &outcome.scored_endpoints;
     let (named, rest) = listed.split_at(listed.len().min(ENDPOINTS_MAX));
-    let lists_all = !query.candidates.is_empty() && answer.unknown_candidates.is_empty();
+    let lists_all = !is_cut && !query.candidates.is_empty() && answer.unknown_candidates.is_empty();
     let is_like_all = |first: &&ScoredEndpoint| {
         rest.iter().all(|other| {
             other.is_like(first) && other.is_proven_complete() == first.is_proven_complete()
@@ -52,10 +53,6 @@ pub(crate) fn issue(
     };
     let others = rest.first().filter(|_| lists_all).filter(is_like_all);
 
-    let eligible = match query.candidates.len() {
-        0 => listed.len(),
-        named => named,
-    };
     let ticket = ScoreTicket {
         number: rand::random(),
         request_id: query.request_id.clone(),
@@ -64,7 +61,7 @@ pub(crate) fn issue(
         fallback: fallback.map(|reason| reason.as_str().to_owned()),
         prompt_tokens: answer.prompt_tokens.max(answer.estimated_prompt_tokens),
         scoring_us: took.as_micros() as u64,
-        eligible: eligible as u32,
+        eligible: query.candidates.len() as u32,
         conversation: text.facts.conversation,
         marks: text.facts.checkpoints,
         several_samples: text.facts.has_several_samples,

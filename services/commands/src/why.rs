@@ -320,10 +320,14 @@ fn explain_choice(decision: &Decision) -> String {
         "only" => "there is no other candidate",
         other => other,
     };
+    // Another scheduler need not name its candidates.
+    let among = match decision.eligible {
+        0 => String::new(),
+        eligible => format!(", one of {eligible}"),
+    };
     let mut text = format!(
-        "sent to {}, one of {}: {}\n",
+        "sent to {}{among}: {}\n",
         escaped(&or_dash(choice(decision).map(name))),
-        decision.eligible,
         escaped(reason),
     );
 

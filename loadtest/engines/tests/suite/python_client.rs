@@ -28,6 +28,11 @@ fn python_client_and_example_pass_their_scheduling_tests() {
 }
 
 #[test]
+fn python_client_and_example_pass_their_tests_of_estimates() {
+    passes("test_estimates.py");
+}
+
+#[test]
 fn python_client_passes_its_failover_tests() {
     passes("test_failover.py");
 }

@@ -34,13 +34,6 @@ impl EndpointScore {
             )
     }
 
-    /// Whether the endpoint publishes events, and the index may lack some of its blocks all the same.
-    #[must_use]
-    pub fn has_incomplete_events(&self) -> bool {
-        let has_events = !matches!(self.trust(), Trust::Unspecified | Trust::Estimated);
-        has_events && !self.is_proven_complete()
-    }
-
     /// Whether the index has yet to recover from missed events. Older scorers and stores name no phase.
     #[must_use]
     pub fn is_being_learnt(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The one number by which a caller compares endpoints.
 //!
-//! The Python client and the Go module repeat this sum for scorers up to 0.4.0. All three are held against
+//! The Go module repeats this sum for scorers up to 0.4.0. Both are held against
 //! `proto/golden/weighted-tokens.json`.
 
 use proto_model::ATTENTION_ONLY_WEIGHT;

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use proto_api::FailureKind;
 use tokio::time::{sleep, sleep_until};
 
 use super::*;

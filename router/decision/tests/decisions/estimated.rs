@@ -128,16 +128,3 @@ async fn a_route_is_recorded_once_and_for_the_engine_that_answers() {
     let recorded: Vec<_> = recorded.map(|it| (it.address, it.keys.len())).collect();
     assert_eq!(recorded, [(A.to_owned(), 8)]);
 }
-
-#[tokio::test]
-async fn block_matches_from_an_older_scorer_do_not_count_as_text_key_matches() {
-    let own_blocks = v1::EndpointScore {
-        block_size: 64,
-        ..matched(B, 8)
-    };
-    let scorer = ScorerDouble::start(answer(vec![own_blocks])).await;
-
-    let routed = picker(&scorer).await.route(new_chat()).await.unwrap();
-
-    assert_eq!(routed.observer.explanation().reusable_tokens, [0]);
-}

@@ -267,6 +267,6 @@ async fn upper_bound_or_whole_block_match_counts_in_full_and_is_reported_as_inex
         assert!(!decision.exact && !decision.learning);
 
         bound.set_learning(LearningPhase::Linking);
-        assert!(bound.has_incomplete_events());
+        assert!(!bound.is_proven_complete());
     }
 }

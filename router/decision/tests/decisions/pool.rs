@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common_engine::ModelList;
 use common_openai::{Headers, Refused};
-use proto_api::v1;
+use proto_api::{FallbackReason, v1};
 use router_decision::{
     Decide, Decider, PickerSettings, RequestEvent, RouteRequest, Routed, Scorers, Subset,
 };
@@ -201,7 +201,7 @@ pub(crate) fn score_response(endpoints: Vec<v1::EndpointScore>) -> v1::ScoreResp
 
 /// Decisions that were made without the scorers' tokens for this reason.
 pub(crate) fn fallbacks(picker: &Picker, reason: &str) -> u64 {
-    let reasons = router_decision::FallbackReason::ALL.map(router_decision::FallbackReason::as_str);
+    let reasons = FallbackReason::ALL.map(FallbackReason::as_str);
     let reasons = reasons.iter();
     let at = reasons.clone().position(|known| *known == reason);
     picker.decider.stats().fallbacks[at.unwrap()].get()

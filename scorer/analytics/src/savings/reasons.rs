@@ -158,8 +158,8 @@ impl CacheMissReason {
                 cause: CacheMissCategory::HeldElsewhere,
                 name: "busy_holder",
                 detail: None,
-                remedy: "The engine with the prefix was too busy. Add engines. If --fetch is off, \
-                    turn it on first, so that engines fetch prefixes from each other.",
+                remedy: "The engine with the prefix was too busy. Add engines. With KVAtlas's router, \
+                    turn on --fetch first, so that engines fetch prefixes from each other.",
             },
             Self::IneligibleHolder => &ReasonText {
                 cause: CacheMissCategory::HeldElsewhere,

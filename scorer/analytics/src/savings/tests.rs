@@ -103,7 +103,7 @@ fn explained(reports: Vec<Decision>) -> String {
         Decisions::default(),
         reports.last().unwrap().request_id.clone(),
     );
-    decisions.keep(reports, &BTreeMap::new());
+    decisions.keep(reports, &BTreeMap::new(), None);
     let found = &decisions.latest(&DecisionFilter::of_request(&id), 1)[0];
     assert!(found.marks.is_empty());
     let lines = Vec::from_iter(found.causes.iter().flat_map(causes_in_words));
@@ -388,7 +388,7 @@ fn prefix_on_another_prefill_engine_counts_as_held_elsewhere() {
 
 fn savings_of(reports: Vec<Decision>) -> ModelSavings {
     let decisions = Decisions::default();
-    decisions.keep(reports, &BTreeMap::new());
+    decisions.keep(reports, &BTreeMap::new(), None);
     Savings::of(
         decisions.routed_requests(),
         std::iter::empty(),
@@ -480,7 +480,7 @@ fn savings_without_events(engine: &str, counted: EngineCounterIncrease) -> Model
 
     let decisions = Decisions::default();
     decisions.add_gains(&[gain(0, 0)]);
-    decisions.keep((0..40).map(estimated).collect(), &BTreeMap::new());
+    decisions.keep((0..40).map(estimated).collect(), &BTreeMap::new(), None);
     decisions.add_gains(&[counted]);
 
     let mut savings = Savings::of(
@@ -674,7 +674,7 @@ fn random_decisions_count_once_and_miss_causes_sum_to_computed_tokens() {
             result: None,
             ..report.clone()
         };
-        decisions.keep(vec![begun, report.clone(), report], &BTreeMap::new());
+        decisions.keep(vec![begun, report.clone(), report], &BTreeMap::new(), None);
     }
 
     let (models, mut sums) = (tally.last(HOUR, Instant::now()), SavingsSums::default());
@@ -743,7 +743,7 @@ fn a_request_without_checkpoints_counts_once_and_is_unexplained() {
         marks: Default::default(),
         ..decision("s1 u1 a1", 0, [1, 0])
     };
-    decisions.keep(vec![by_load.clone(), by_load], &BTreeMap::new());
+    decisions.keep(vec![by_load.clone(), by_load], &BTreeMap::new(), None);
 
     let fleet = Savings::of(
         decisions.routed_requests(),

@@ -1,5 +1,7 @@
 //! Turns one report and its ticket into a decision and estimated routes.
 
+use std::collections::BTreeSet;
+
 use common_openai::truncated;
 use proto_api::v1::route_report::Event;
 use proto_api::v1::{
@@ -8,9 +10,15 @@ use proto_api::v1::{
 };
 use proto_api::{Candidate, CandidateError, limits};
 use proto_model::{Endpoint, Publisher, Rank};
+use scorer_replica::Replicas;
 
 use crate::engines::Engines;
+use crate::scorer::Scorer;
 use crate::tickets;
+use crate::view::IndexReadView;
+
+/// An older ticket counts as this old.
+const AGE_MS_MAX: u64 = 24 * 3_600_000;
 
 pub(super) struct ReportedChoice {
     pub(super) decision: Decision,
@@ -44,17 +52,23 @@ impl ReportedChoice {
     pub(super) fn read(
         report: &RouteReport,
         scheduler: &str,
-        engines: &Engines,
+        scorer: &Scorer,
     ) -> Result<Self, InvalidReport> {
-        let ticket = tickets::read(&report.ticket)
+        let mut ticket = tickets::read(&report.ticket)
             .filter(|ticket| ticket.endpoints.len() <= tickets::ENDPOINTS_MAX)
             .filter(|ticket| ticket.text_keys.len() <= limits::TEXT_BLOCKS as usize)
             .ok_or(InvalidReport::Ticket)?;
+        let now_ms = tickets::now_ms();
+        ticket.decided_at_ms = ticket
+            .decided_at_ms
+            .clamp(now_ms.saturating_sub(AGE_MS_MAX), now_ms);
+        ticket.scoring_us = ticket.scoring_us.min(AGE_MS_MAX * 1000);
 
         let target = |field, name: &str| {
-            let candidate = resolve(name, engines);
+            let candidate = resolve(name, scorer.engines());
             let candidate = candidate.map_err(|error| InvalidReport::Endpoint { field, error })?;
-            Ok(Target::find(&ticket, &candidate))
+            let ranks = ranks_with_events(scorer.scoring().replicas(), &candidate);
+            Ok(Target::find(&ticket, &candidate, &ranks))
         };
         let chosen = target("endpoint", &report.endpoint)?;
         let prefill = (!report.prefill.is_empty())
@@ -87,19 +101,32 @@ fn resolve(name: &str, engines: &Engines) -> Result<Candidate, CandidateError> {
     Ok(first.and(resolved.into_iter().next()).unwrap_or(named))
 }
 
+/// A ticket has only the ranks that its response has listed.
+fn ranks_with_events(replicas: &Replicas, candidate: &Candidate) -> BTreeSet<Rank> {
+    let view = IndexReadView::of(replicas);
+    let directories = view.directories();
+    directories
+        .iter()
+        .flat_map(|directory| directory.at_address(candidate.address()))
+        .filter(|known| !known.is_routed_only() && candidate.matches(&known.name))
+        .map(|known| known.name.rank)
+        .collect()
+}
+
 impl Target {
-    fn find(ticket: &ScoreTicket, candidate: &Candidate) -> Self {
+    fn find(ticket: &ScoreTicket, candidate: &Candidate, ranks: &BTreeSet<Rank>) -> Self {
         let is_named = |result: &&TicketEndpoint| {
             Endpoint::new(&result.cluster, &result.address).is_ok_and(|endpoint| {
                 let rank = Rank(result.rank);
                 candidate.matches(&Publisher { endpoint, rank })
             })
         };
-        let mut ranks = ticket.endpoints.iter().filter(is_named);
+        let listed = ticket.endpoints.iter().find(is_named);
+        let rank = candidate.rank().or_else(|| ranks.first().copied());
 
-        let mut result = ranks.next().cloned().unwrap_or_else(|| TicketEndpoint {
+        let mut result = listed.cloned().unwrap_or_else(|| TicketEndpoint {
             cluster: candidate.cluster().unwrap_or_default().to_owned(),
-            rank: candidate.rank().unwrap_or_default().0,
+            rank: rank.unwrap_or_default().0,
             ..ticket.others.clone().unwrap_or_default()
         });
         // Engines often name themselves without their port.
@@ -109,7 +136,7 @@ impl Target {
 
         Self {
             result,
-            is_rank_unknown: ranks.next().is_some(),
+            is_rank_unknown: ranks.len() > 1,
         }
     }
 
@@ -149,7 +176,7 @@ fn decision(ticket: ScoreTicket, chosen: &Target, prefill: Option<&Target>) -> D
             "" => format!("{:016x}", ticket.number),
             id => short(id),
         },
-        decided_at_ms: ticket.decided_at_ms.min(tickets::now_ms()),
+        decided_at_ms: ticket.decided_at_ms,
         model: short(&ticket.model),
         conversation: ticket.conversation.as_deref().map(short),
         mode: short(if ticket.has_tokens {
@@ -162,7 +189,7 @@ fn decision(ticket: ScoreTicket, chosen: &Target, prefill: Option<&Target>) -> D
         prompt_tokens: ticket.prompt_tokens,
         decision_us: ticket.scoring_us,
         scoring_us: Some(ticket.scoring_us),
-        eligible: ticket.eligible.max(endpoints.len() as u32),
+        eligible: ticket.eligible,
         endpoints,
         prefill: prefill.map(|prefill| prefill.result.address.clone()),
         prediction,
@@ -199,12 +226,12 @@ fn considered(ticket: &ScoreTicket, chosen: &Target) -> Vec<ConsideredEndpoint> 
     endpoints
 }
 
-/// The scheduler does not say why it has chosen, so the matches must.
+/// The scheduler does not say why it has chosen, so the matches must. `eligible` is 0 without candidates.
 fn reason(endpoints: &[ConsideredEndpoint], eligible: u32) -> &'static str {
     let chosen = endpoints[0].cached_tokens;
     let mut others = endpoints[1..].iter().map(|other| other.cached_tokens);
     let has_unlisted =
-        eligible as usize > endpoints.len() && endpoints.len() < limits::DECISION_ENDPOINTS;
+        eligible as usize != endpoints.len() && endpoints.len() < limits::DECISION_ENDPOINTS;
 
     if others.clone().any(|tokens| tokens > chosen) {
         "spill"

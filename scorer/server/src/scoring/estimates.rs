@@ -31,6 +31,7 @@ pub(crate) struct Estimates<'a> {
 
 impl<'a> Estimates<'a> {
     /// Widens the query, so that its answer has the events of every endpoint that may get an estimate.
+    /// Its `limit` applies only after the merge.
     pub(super) fn prepare(
         replicas: &'a Replicas,
         weights: &Weights,

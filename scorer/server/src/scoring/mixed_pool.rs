@@ -192,7 +192,10 @@ pub(crate) fn merge_renderings<'a>(
                 let failure = Failure::from(&error);
                 let is_most_common = has_candidate(rendering)
                     && !outcomes.iter().any(|(earlier, _)| has_candidate(earlier));
-                if (query.has_estimates() && is_most_common) || failure.retryable() {
+                // With `estimates`, no caller would try again for the sake of a trace.
+                let is_worth_a_retry =
+                    failure.retryable() && (has_candidate(rendering) || !query.estimates);
+                if (query.has_estimates() && is_most_common) || is_worth_a_retry {
                     return Err(error);
                 }
                 let rules = rendering.rules;

@@ -5,11 +5,18 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use proto_api::PromptCheckpoint;
+use proto_api::v1::{PrefixTrace, ScoreTicket, TicketEndpoint};
+use proto_model::Medium;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use scorer_server::{InstanceNames, Reports, Routes, http_routes, record_route};
 use serde_json::{Value, json};
 
-use crate::common::World;
 use crate::common::http::{get, post};
+use crate::common::{World, publisher, space, stored, tokens as token_ids};
 use crate::estimates::{cache, chat, picture, world};
 
 const A: &str = "http://10.0.0.1:8000";
@@ -224,8 +231,7 @@ async fn report_shows_the_choice_with_predicted_and_reported_tokens_and_the_caus
     let done = json!({"ticket": answer["ticket"], "event": "done", "endpoint": B,
         "prompt_tokens": prompt, "cached_tokens": cached, "first_token_ms": 7});
     // The first report also comes last, as it may through another scorer.
-    service.report(json!([sent, done])).await;
-    service.report(json!([sent])).await;
+    service.report(json!([sent, done, sent])).await;
 
     let [decision] = &service.decisions().await[..] else {
         panic!("not one decision");
@@ -279,6 +285,98 @@ async fn report_finds_the_result_of_any_engine_in_a_large_pool() {
         (&decision["reason"], &decision["eligible"]),
         (&json!("load"), &json!(60))
     );
+}
+
+#[tokio::test]
+async fn report_without_a_rank_is_not_exact_among_several_and_names_an_only_one() {
+    let service = Service::start().await;
+    let (space, prompt) = (space("m", None, 4), token_ids(1, 400));
+    for (address, rank, held) in [
+        ("10.0.0.1:8000", 0, token_ids(2, 4)),
+        ("10.0.0.1:8000", 1, prompt.clone()),
+        ("10.0.0.2:8000", 3, token_ids(2, 4)),
+    ] {
+        let blocks = vec![stored(&space, &held, Medium::Gpu)];
+        service
+            .world
+            .publish(&publisher(address, rank), &space, blocks)
+            .await;
+    }
+    let query = json!({"model": "m", "tokens": prompt, "estimates": true});
+
+    for (endpoint, is_exact) in [(A.to_owned(), false), (format!("{A}#1"), true)] {
+        let ticket = post(&service.routes, "/v1/score", query.clone()).await.1["ticket"].take();
+        service
+            .report(json!([{"ticket": ticket, "event": "done", "endpoint": endpoint}]))
+            .await;
+
+        let decisions = service.decisions().await;
+        assert_eq!(decisions.iter().any(|one| one["exact"] == true), is_exact);
+        assert!(decisions.iter().all(|one| one["reason"] == "prefix"));
+    }
+
+    service
+        .send(&json!({"model": "bare", "text": "Hi. ".repeat(100)}), B)
+        .await;
+    let answer = service
+        .score(json!({"model": "bare", "text": "Hi. ".repeat(100)}))
+        .await;
+    assert_eq!(answer["endpoints"][0]["rank"], 3);
+}
+
+#[tokio::test]
+async fn forged_tickets_with_extreme_numbers_break_no_listing() {
+    let service = Service::start().await;
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut number = || [0, 1, 16, 1_000, 70_000, u32::MAX][random.random_range(0..6)];
+
+    for request in 0..2_000 {
+        let mut ends = [(); 3].map(|()| number());
+        ends.sort_unstable();
+        let checkpoints = ends.map(|end| PromptCheckpoint {
+            prefix: number().into(),
+            text: number(),
+            end,
+            ends_part: number() > 1,
+            ..Default::default()
+        });
+        let ticket = ScoreTicket {
+            number: request,
+            decided_at_ms: u64::MAX >> (number() % 64),
+            model: "m".to_owned(),
+            prompt_tokens: number(),
+            scoring_us: u64::MAX,
+            marks: PromptCheckpoint::pack(checkpoints.into_iter()),
+            has_tokens: number() > 1,
+            trace: Some(PrefixTrace {
+                block_size: number(),
+                held_tokens: number(),
+                last_held_key: Some(1),
+                past_tokens: number(),
+                unseen_tokens: number(),
+                intact_ms: number(),
+                window_ages_ms: vec![number(); 40],
+                obstacle: (number() % 4) as i32,
+                attention_tokens: number(),
+                ..Default::default()
+            }),
+            others: Some(TicketEndpoint {
+                reusable_tokens: number(),
+                estimated_tokens: number(),
+                coverage: (number() % 4) as i32,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let done = json!({"ticket": STANDARD.encode(ticket.encoded()), "event": "done", "endpoint": A,
+            "prompt_tokens": number(), "cached_tokens": number(), "completion_tokens": number(), "duration_ms": number()});
+
+        assert_eq!(service.report(json!([done])).await, json!([]));
+    }
+
+    for path in ["/v1/savings", "/v1/decisions"] {
+        assert_eq!(get(&service.routes, path).await.0, StatusCode::OK);
+    }
 }
 
 #[tokio::test]

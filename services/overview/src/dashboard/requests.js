@@ -247,7 +247,7 @@ function facts(row) {
     ['Time', joined(clock(row.decided_at_ms), row.queue_us && `${time(row.queue_us)} in the queue`, choice && `decided in ${time(row.decision_us)}`,
       result?.first_token_us && `first token after ${time(result.first_token_us)}`, result?.duration_us && `ended after ${time(result.duration_us)}`)],
     ['Model', plain(row.model)],
-    ['Choice', choice && `${plain(nameOf(choice.address))}, one of ${count(row.eligible)}: ${(row.is_reported ? REPORTED_REASONS : REASONS)[row.reason] ?? plain(row.reason)}`],
+    ['Choice', choice && `${plain(nameOf(choice.address))}${row.eligible ? `, one of ${count(row.eligible)}` : ''}: ${(row.is_reported ? REPORTED_REASONS : REASONS)[row.reason] ?? plain(row.reason)}`],
     ['Hybrid model', row.endpoints.some((candidate) => candidate.attention_only_tokens) && ATTENTION_ONLY],
     ['Last tried', choice && engineOf(row) !== choice.address && plain(nameOf(engineOf(row)))],
     ['Prefill', row.prefill && plain(nameOf(row.prefill))],

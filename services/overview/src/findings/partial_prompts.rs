@@ -48,8 +48,8 @@ impl PartialPromptsCheck {
         let (cause, fix) = if recent.until_media > recent.without_tokens {
             (
                 "most have an image, audio or video",
-                "let your scheduler ask Score for estimates and report its choices, as KVAtlas's router and its \
-                 plugin for llm-d do. For exact matches, set scorer.engines.media",
+                "for exact matches, set scorer.engines.media. KVAtlas's router and its plugin for llm-d route these \
+                 prompts by estimates. Let any other scheduler ask Score for estimates, and report its choices",
             )
         } else {
             (
