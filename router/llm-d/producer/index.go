@@ -3,10 +3,12 @@ package producer
 import (
 	"context"
 	"fmt"
+	"os"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/spf13/pflag"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -68,9 +70,21 @@ func connect(ctx context.Context, settings settings, metrics *metrics) (*index, 
 
 func newReporter(ctx context.Context, conn *grpc.ClientConn) *kvatlas.Reporter {
 	logs := &rate.Sometimes{Interval: logInterval}
-	return kvatlas.NewReporter(kvatlas.NewRoutesClient(conn), kvatlas.ReporterConfig{OnError: func(err error) {
-		logs.Do(func() { log.FromContext(ctx).Info("KVAtlas has not recorded some routes", "error", err.Error()) })
-	}})
+	return kvatlas.NewReporter(kvatlas.NewRoutesClient(conn), kvatlas.ReporterConfig{
+		Scheduler: pickerName(),
+		OnError: func(err error) {
+			logs.Do(func() { log.FromContext(ctx).Info("KVAtlas has not recorded some routes", "error", err.Error()) })
+		},
+	})
+}
+
+// pickerName is for `kvatlas why`. Pickers on one host differ in their ports.
+func pickerName() string {
+	name, _ := os.Hostname()
+	if port := pflag.Lookup("grpc-port"); port != nil && port.Value.String() != port.DefValue {
+		return name + ":" + port.Value.String()
+	}
+	return name
 }
 
 // gRPC reports a failed handshake as UNAVAILABLE, like an outage, so only its words tell them apart.

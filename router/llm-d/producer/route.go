@@ -77,8 +77,10 @@ func reportOfEnd(response *requestcontrol.Response) *kvatlas.RouteReport {
 	if status, _ := strconv.Atoi(response.Headers[":status"]); status >= http.StatusBadRequest && status < 600 {
 		return &kvatlas.RouteReport{Event: kvatlas.RouteReport_EVENT_FAILED, Status: uint32(status)}
 	}
-	// llm-d cannot tell a client that has left from an engine that has broken off.
-	if response.TerminationCause != requestcontrol.TerminationCauseNatural {
+
+	// llm-d cannot tell a client that has left from an engine that has broken off. OpenAI's SDK leaves right after
+	// `[DONE]`, so the final usage counts as the end. The usage that begins a stream of /v1/messages has no output tokens.
+	if response.TerminationCause != requestcontrol.TerminationCauseNatural && response.Usage.CompletionTokens == 0 {
 		return &kvatlas.RouteReport{Event: kvatlas.RouteReport_EVENT_CANCELLED}
 	}
 

@@ -68,3 +68,19 @@ func TestRouteTellsFailuresAndAbortsApartAndInventsNoUsage(t *testing.T) {
 		}
 	}
 }
+
+func TestRouteIsDoneIfItsClientLeavesAfterTheFinalUsage(t *testing.T) {
+	for completionTokens, want := range map[int]*kvatlas.RouteReport{
+		0: {Event: kvatlas.RouteReport_EVENT_CANCELLED},
+		1: {Event: kvatlas.RouteReport_EVENT_DONE, PromptTokens: new(uint32(40)), CompletionTokens: new(uint32(1))},
+	} {
+		got := reportOfEnd(&requestcontrol.Response{
+			TerminationCause: requestcontrol.TerminationCauseClientDisconnect,
+			Usage:            requesthandling.Usage{PromptTokens: 40, CompletionTokens: completionTokens},
+		})
+
+		if !proto.Equal(got, want) {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}

@@ -102,9 +102,11 @@ func TestWhyShowsTheChoiceOfLlmdWithPredictedAndReportedTokens(t *testing.T) {
 		r := newChat().withHeader("x-request-id", "hit")
 		f.cache(t, 1, r)
 
-		got := f.startPicker(t, f.plugin()+affinityFilter).send(t, r)
+		p := f.startPicker(t, f.plugin()+affinityFilter)
+		got := p.send(t, r)
 
-		f.awaitExplanation(t, "hit", "sent to "+f.engines[1], fmt.Sprintf("%[1]d predicted, %[1]d reported", got.cachedTokens))
+		f.awaitExplanation(t, "hit", fmt.Sprintf(":%d,", p.grpcPort), "sent to "+f.engines[1],
+			fmt.Sprintf("%[1]d predicted, %[1]d reported", got.cachedTokens))
 	})
 
 	t.Run("DisaggregatedPrefill", func(t *testing.T) {
