@@ -29,8 +29,8 @@ class Configuration:
     scorers: list[str]
 
     def document(self) -> Json:
-        # llm-d adds this filter to every profile. It drops engines with stale metrics, so it needs the run's clock.
-        detector = plugin("utilization-detector", metricsStalenessThreshold=f"{200 * self.run.slowdown}ms")
+        # llm-d adds this filter to every profile. By default, it drops an engine that has missed four scrapes.
+        detector = plugin("utilization-detector", metricsStalenessThreshold=f"{4 * scrape_interval_ms(self.run)}ms")
         plugins = [plugin("file-discovery", path=str(self.endpoints_file)), detector, *self._prefix_producers()]
         data_layer: Json = {"discovery": {"endpoints": {"pluginRef": "file-discovery"}}}
         if self._is_precise:
@@ -127,6 +127,11 @@ class Configuration:
             "prefill": [reference(prefill_filter), *profiles["default"]],
             "decode": list(map(reference, decode_steps)),
         }
+
+
+def scrape_interval_ms(run: Run) -> int:
+    """llm-d's default of 50 ms takes much of a run's CPU time, and only the chart's profile scores by the metrics."""
+    return (50 if run.cell.has("chart-profile") else 250) * run.slowdown
 
 
 def endpoints(ranks: list[Rank], prefill_ranks: list[Rank]) -> Json:

@@ -12,7 +12,7 @@ from aiohttp import ClientSession
 from callers import send_over_http
 from clients import Chat
 from gateways import start_servers, wait_until
-from llm_d_config import LOAD_DATABASE, PRECISE_CALLERS, REDIS, RENDERER
+from llm_d_config import LOAD_DATABASE, PRECISE_CALLERS, REDIS, RENDERER, scrape_interval_ms
 from processes import Server, call
 from proxies import Proxy, is_listening, start_envoy
 from results import Run
@@ -47,8 +47,8 @@ class Router:
             "--pool-namespace=default",
             "--tracing=false",
             f"--allow-experimental-plugins={run.cell.shares_load}",
-            # The defaults that are times, on the run's clock.
-            f"--refresh-metrics-interval={50 * run.slowdown}ms",
+            f"--refresh-metrics-interval={scrape_interval_ms(run)}ms",
+            # The default, on the run's clock.
             f"--metrics-staleness-threshold={2 * run.slowdown}s",
         ]
         self.picker = server(run, f"llm-d-{number}", f"127.0.0.1:{metrics_port}", "/metrics", command)
