@@ -15,7 +15,6 @@ use tempfile::tempdir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use crate::Report;
 use crate::publishers::now_micros;
@@ -99,8 +98,7 @@ async fn engine(subscriber: &str, number: usize) -> Result<Feed> {
 /// Reports made-up decisions, as pickers would.
 async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<()> {
     let scorers = [deployment.scorer().url(Port::Grpc).replace("http://", "")];
-    let stop = CancellationToken::new();
-    let scorers = ScorerAddresses::follow(&scorers, Default::default(), None, stop.clone());
+    let scorers = ScorerAddresses::follow(&scorers, Default::default(), None, Default::default());
     let member = LiveViewMember::start("picker".to_owned(), None, Some(scorers));
     let joining = async {
         while !member.is_joined() {
@@ -149,7 +147,6 @@ async fn report_decisions(deployment: &Deployment, engines: &[Feed]) -> Result<(
     });
     member.report(&decisions.collect::<Vec<_>>(), None);
     member.leave().await;
-    stop.cancel();
     Ok(())
 }
 
