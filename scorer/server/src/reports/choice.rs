@@ -97,8 +97,10 @@ fn resolve(name: &str, engines: &Engines) -> Result<Candidate, CandidateError> {
     let named: Candidate = name.trim().parse()?;
 
     let mut resolved = vec![named.clone()];
-    let first = engines.resolve_aliases(&mut resolved).ok();
-    Ok(first.and(resolved.into_iter().next()).unwrap_or(named))
+    match engines.resolve_aliases(&mut resolved) {
+        Ok(()) => Ok(resolved.into_iter().next().unwrap_or(named)),
+        Err(_) => Ok(named),
+    }
 }
 
 /// A ticket has only the ranks that its response has listed.
