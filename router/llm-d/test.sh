@@ -3,7 +3,7 @@
 #
 #   test.sh                   the lints, and all tests with the race detector
 #   test.sh test [FLAGS]      only the plugin's tests; the flags go to `go test`
-#   test.sh measure [FLAGS]   latency, memory and recovery, with an optimized picker
+#   test.sh measure [FLAGS]   latency, memory, recovery and the cost of reports, with an optimized picker
 #
 # The tests run KVATLAS_BINARY, KVATLAS_ENGINE_SIM and KVATLAS_ENVOY. By default these are the debug
 # builds and the Envoy that the repository's ./test.sh has left in target/.

@@ -59,11 +59,8 @@ class OpenRequest:
     _has_ended = False
 
     def done(self, usage: Any = None) -> None:
-        """`usage` is that of a chat or completion, as a mapping or an object. It is compared with the prediction."""
-        counts = {name: _field(usage, name) for name in ("prompt_tokens", "completion_tokens")}
-        counts["cached_tokens"] = _field(_field(usage, "prompt_tokens_details"), "cached_tokens")
-        # One wrong report would fail all that are sent with it.
-        self._end("done", **{name: n for name, n in counts.items() if type(n) is int and 0 <= n < 1 << 32})
+        """`usage` is the response's, as a mapping or an object. It is compared with the prediction."""
+        self._end("done", **_token_counts(usage))
 
     def failed(self, status: int | None = None) -> None:
         """The engine answered with this HTTP status, or not at all."""
@@ -203,6 +200,27 @@ class Reporter:
         if time.monotonic() - self._warned_at >= _WARNING_INTERVAL_SECONDS:
             self._warned_at = time.monotonic()
             _log.warning(text)
+
+
+def _token_counts(usage: Any) -> dict[str, int]:
+    """Reads the usage of a chat, a completion, the Responses API or Anthropic's Messages API."""
+    details = _field(usage, "prompt_tokens_details") or _field(usage, "input_tokens_details")
+    prompt = _count(usage, "prompt_tokens", "input_tokens")
+    cached = _count(details or usage, "cached_tokens", "cache_read_input_tokens")
+
+    # Anthropic's `input_tokens` leaves these out.
+    if prompt is not None:
+        prompt += sum(_count(usage, name) or 0 for name in ("cache_read_input_tokens", "cache_creation_input_tokens"))
+
+    completion = _count(usage, "completion_tokens", "output_tokens")
+    counts = {"prompt_tokens": prompt, "cached_tokens": cached, "completion_tokens": completion}
+    # One wrong report would fail all that are sent with it.
+    return {name: count for name, count in counts.items() if count is not None and 0 <= count < 1 << 32}
+
+
+def _count(value: Any, *names: str) -> int | None:
+    """The first of these fields that is an integer."""
+    return next((count for name in names if type(count := _field(value, name)) is int), None)
 
 
 def _field(value: Any, name: str) -> Any:

@@ -142,6 +142,19 @@ class Reports(WithMockScorer):
         self.assertEqual(self.reports(), [{**common, "event": "sent"}, {**common, **end}])
         self.assertEqual(json.loads(self.report_calls()[0].body)["scheduler"], socket.gethostname())
 
+    def test_reports_have_the_usage_of_each_api(self) -> None:
+        for usage in (
+            {"prompt_tokens": 90, "completion_tokens": 7, "prompt_tokens_details": {"cached_tokens": 64}},
+            {"input_tokens": 90, "output_tokens": 7, "input_tokens_details": {"cached_tokens": 64}},
+            {"input_tokens": 20, "output_tokens": 7, "cache_read_input_tokens": 64, "cache_creation_input_tokens": 6},
+            {"prompt_tokens": 90, "completion_tokens": 7, "cached_tokens": 64},
+        ):
+            self.client.report_route(self.score(), ENGINE).done(usage)
+
+        ends = [report for report in self.reports() if report["event"] == "done"]
+        counts = [(end["prompt_tokens"], end.get("cached_tokens"), end["completion_tokens"]) for end in ends]
+        self.assertEqual(counts, [(90, 64, 7)] * 4)
+
     def test_reports_go_to_the_scorer_that_gave_the_ticket(self) -> None:
         for seed in range(12):
             self.client.report_route(self.client.score(chat=chat(seed), estimates=True), ENGINE)

@@ -81,7 +81,7 @@ func (l *lookup) choose(c candidate, favorite favorite) choice {
 	}
 	own := choice{c.estimate, fromOwnEstimates, gap, l.estimatedTokens(c.estimate)}
 
-	// Shared estimates outlast an engine's cache, so they list every engine that once had a popular prefix, while llm-d's
+	// Shared estimates can outlast an engine's cache, and then list every engine that once had a popular prefix, while llm-d's
 	// list the recent ones. And a system prompt that every engine holds must not hide which of them has the picture after it.
 	isGuess := isEstimated(result) || gap == gapPartialPrompt
 	isOutranked := c.estimate.MatchBlocks() < favorite.ownBlocks && l.indexTokens(c) <= favorite.indexTokens

@@ -95,7 +95,7 @@ func launchFleet(t *testing.T, scorerCount int, flags ...string) *fleet {
 	for range scorerCount {
 		s := &scorer{address: loopback(freePorts(t, 1)), http: loopback(freePorts(t, 1))}
 		s.arguments = append(arguments[:len(arguments):len(arguments)], "--grpc", s.address, "--http", s.http)
-		s.client = f.dial(t, s.address)
+		s.client = kvatlas.NewScorerClient(f.connect(t, s.address))
 		s.start(t)
 		f.scorers = append(f.scorers, s)
 	}
@@ -106,13 +106,13 @@ func (s *scorer) start(t *testing.T) {
 	s.process = start(t, "KVATLAS_BINARY", s.arguments...)
 }
 
-func (f *fleet) dial(t *testing.T, address string) kvatlas.ScorerClient {
+func (f *fleet) connect(t *testing.T, address string) *grpc.ClientConn {
 	options, err := kvatlas.DialOptions(f.access)
 	check(t, err)
 	conn, err := grpc.NewClient("hosts:"+address, options...)
 	check(t, err)
 	t.Cleanup(func() { conn.Close() })
-	return kvatlas.NewScorerClient(conn)
+	return conn
 }
 
 // cache sends the request past the picker, which can therefore learn of it only from the index.

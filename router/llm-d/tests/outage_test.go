@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"example.com/kvatlas"
 )
 
 const recoveryMax = 10 * time.Second
@@ -106,7 +108,7 @@ func (f *fleet) awaitMatches(t *testing.T, p *picker) time.Duration {
 	for _, s := range f.scorers {
 		// A new connection has no backoff to wait for.
 		eventually(t, func() error {
-			_, err := f.dial(t, s.address).Score(t.Context(), newChat().query())
+			_, err := kvatlas.NewScorerClient(f.connect(t, s.address)).Score(t.Context(), newChat().query())
 			return err
 		})
 	}

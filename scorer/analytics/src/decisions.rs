@@ -77,7 +77,11 @@ impl Decisions {
 
         for mut decision in reported {
             // Another scheduler's two reports may pass different scorers, and so change their order.
-            let earlier = ring.summary(decision.number);
+            // It may also report a failed attempt, and then the success of its retry.
+            let succeeds = ring::has_succeeded(&decision);
+            let earlier = ring
+                .summary(decision.number)
+                .filter(|earlier| earlier.has_succeeded || !succeeds);
             let has_ended = earlier.is_some_and(|earlier| earlier.has_ended);
             if has_ended && decision.result.is_none() {
                 continue;
@@ -107,13 +111,6 @@ impl Decisions {
             decision.trace.clear();
             ring.insert(decision, now);
         }
-    }
-
-    /// Whether a recent decision with this number has chosen the endpoint at `address`.
-    pub fn has_chosen(&self, number: u64, address: &str) -> bool {
-        let ring = &self.state.lock().ring;
-        let summary = ring.summary(number);
-        summary.is_some_and(|summary| summary.chosen.as_deref() == Some(address))
     }
 
     /// Adds what the engines' counters have gained. `gains` also has the engines that were idle.

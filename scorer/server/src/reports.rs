@@ -9,8 +9,8 @@
 
 mod budget;
 mod choice;
+mod turnover;
 
-use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,16 @@ use tokio::sync::Semaphore;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
 use crate::view::Warnings;
-use budget::CallerBudgets;
+use budget::{BYTES_PER_SECOND, CallerBudgets, KEYS_PER_SECOND, REPORTS_PER_SECOND};
 use choice::{InvalidReport, ReportedChoice};
+use turnover::Turnover;
 
 /// A larger call is read on a thread that may block, one at a time, so that no query waits for it.
 const INLINE_BYTES: usize = 64 << 10;
+
+/// Further large calls are refused while so many wait or are read.
+const LARGE_CALLS_MAX: usize = 64;
+const LARGE_CALL_PAUSE: Duration = Duration::from_millis(100);
 
 /// A later route would come after its conversation's next turn.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +53,9 @@ pub struct Reports {
     scorer: Arc<Scorer>,
     routes: Arc<Routes>,
     budgets: CallerBudgets,
-    large_calls: Arc<Semaphore>,
+    large_calls: Semaphore,
+    reading_thread: Arc<Semaphore>,
+    turnover: Turnover,
     /// Encoded decisions. `None` without other scorers.
     unforwarded: Mutex<Option<Vec<Bytes>>>,
 }
@@ -69,7 +76,9 @@ impl Reports {
             scorer,
             routes,
             budgets: CallerBudgets::default(),
-            large_calls: Arc::new(Semaphore::new(1)),
+            large_calls: Semaphore::new(LARGE_CALLS_MAX),
+            reading_thread: Arc::new(Semaphore::new(1)),
+            turnover: Turnover::default(),
             unforwarded: Mutex::new(None),
         })
     }
@@ -93,14 +102,22 @@ impl Reports {
         request: RouteReportRequest,
     ) -> Result<RouteReportResponse, Failure> {
         let address = caller.address().map(|address| address.ip());
-        self.admit(address, request.reports.len())?;
-
         let bytes: usize = request.reports.iter().map(|one| one.ticket.len()).sum();
+        self.admit(address, request.reports.len(), bytes)?;
+
         if bytes <= INLINE_BYTES {
             return Ok(self.apply(address, &request));
         }
 
-        let permit = Arc::clone(&self.large_calls).acquire_owned().await;
+        let Ok(_waiting) = self.large_calls.try_acquire() else {
+            self.count("refused", request.reports.len());
+            let text = format!(
+                "{LARGE_CALLS_MAX} large calls with reports wait already; \
+                 drop these reports, or spread them over more scorers"
+            );
+            return Err(Failure::new(FailureKind::Busy, text).with_retry_after(LARGE_CALL_PAUSE));
+        };
+        let permit = Arc::clone(&self.reading_thread).acquire_owned().await;
         let reports = Arc::clone(self);
         let applied = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -110,7 +127,7 @@ impl Reports {
         applied.await.map_err(lost)
     }
 
-    fn admit(&self, caller: Option<IpAddr>, reports: usize) -> Result<(), Failure> {
+    fn admit(&self, caller: Option<IpAddr>, reports: usize, bytes: usize) -> Result<(), Failure> {
         if reports > limits::ROUTE_REPORTS {
             self.count("invalid", reports);
             let text = format!(
@@ -120,10 +137,12 @@ impl Reports {
             return Err(Failure::of_field(FailureKind::TooLarge, "reports", text));
         }
 
-        self.budgets.admit(caller, reports).map_err(|pause| {
+        self.budgets.admit(caller, reports, bytes).map_err(|pause| {
             self.count("refused", reports);
-            let text = "this caller sends more than 10,000 reports or 250,000 keys of routes a second; \
-                        drop these reports, or spread them over more scorers";
+            let text = format!(
+                "this caller sends more than {REPORTS_PER_SECOND} reports, {BYTES_PER_SECOND} bytes of tickets or \
+                 {KEYS_PER_SECOND} keys of routes a second; drop these reports, or spread them over more scorers"
+            );
             Failure::new(FailureKind::Busy, text).with_retry_after(pause)
         })
     }
@@ -157,7 +176,6 @@ impl Reports {
 
     fn read(&self, request: &RouteReportRequest, scheduler: &str) -> Choices {
         let mut choices = Choices::default();
-        let mut routed = HashSet::new();
 
         for (index, report) in request.reports.iter().enumerate() {
             let read = ReportedChoice::read(report, scheduler, &self.scorer);
@@ -172,17 +190,14 @@ impl Reports {
             };
             self.count("ok", 1);
 
-            // Only the first report of a choice records its routes.
-            let ReportedChoice { decision, routes } = choice;
-            let (number, address) = (decision.number, &decision.endpoints[0].address);
-            if !routes.is_empty()
-                && !self.scorer.decisions().has_chosen(number, address)
-                && routed.insert((number, address.clone()))
-            {
-                choices.routes.extend(routes);
+            for (cache, addition) in choice.additions {
+                self.turnover.add(cache, addition);
             }
-
-            choices.decisions.push(decision);
+            for (cache, mut route) in choice.routes {
+                route.capacity = self.turnover.capacity(&cache).max(route.keys.len() as u32);
+                choices.routes.push(route);
+            }
+            choices.decisions.push(choice.decision);
             choices.encoded.push(encoded);
         }
         choices
@@ -206,7 +221,8 @@ fn with_encoding(choice: ReportedChoice) -> Result<(ReportedChoice, Bytes), Inva
 
 /// A failure shows in the metrics of routes.
 async fn record(routes: Arc<Routes>, requests: Vec<RecordRouteRequest>) {
-    let record =
-        |request: RecordRouteRequest| routes.record(request.try_into(), Some(ROUTE_TIMEOUT));
+    let record = |request: RecordRouteRequest| {
+        routes.record_with_any_capacity(request.try_into(), Some(ROUTE_TIMEOUT))
+    };
     join_all(requests.into_iter().map(record)).await;
 }

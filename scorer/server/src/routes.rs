@@ -67,7 +67,7 @@ pub struct RouteWriterTask {
     metrics: RouteMetrics,
 }
 
-/// The lowest capacity, in keys, of an endpoint's estimated routes. All recorders share the
+/// The lowest capacity, in keys, that a caller gets for an endpoint's estimated routes. All recorders share the
 /// capacity, so one that asks for fewer keys must not evict the others' keys.
 const CAPACITY_MIN: u32 = 1024;
 
@@ -130,6 +130,20 @@ impl Routes {
     /// Records where a request was sent. Returns once the store has the route, at the latest after
     /// `timeout` or the scorer's deadline.
     pub async fn record(
+        &self,
+        mut route: Result<RecordRoute, InvalidRoute>,
+        timeout: Option<Duration>,
+    ) -> Result<Revision, Failure> {
+        if let Ok(route) = &mut route
+            && let RouteKindWithLimit::Estimated { capacity } = &mut route.claim
+        {
+            *capacity = CAPACITY_MIN.max(*capacity);
+        }
+        self.record_with_any_capacity(route, timeout).await
+    }
+
+    /// For a capacity that this scorer has measured, and that may be below [`CAPACITY_MIN`].
+    pub(crate) async fn record_with_any_capacity(
         &self,
         route: Result<RecordRoute, InvalidRoute>,
         timeout: Option<Duration>,
@@ -226,8 +240,7 @@ impl Routes {
                 (RouteKind::Speculative, lifetime, limits::ROUTE_CAPACITY)
             }
             RouteKindWithLimit::Estimated { capacity } => {
-                let lifetime = self.estimated_lifetime;
-                (RouteKind::Estimated, lifetime, capacity.max(CAPACITY_MIN))
+                (RouteKind::Estimated, self.estimated_lifetime, capacity)
             }
         };
         let micros = u64::try_from(lifetime.as_micros()).unwrap_or(u64::MAX);

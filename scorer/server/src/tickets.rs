@@ -104,6 +104,7 @@ fn ticket_endpoint(score: EndpointScore, is_whole: bool) -> TicketEndpoint {
         rank: score.rank,
         reusable_tokens: score.reusable_tokens,
         estimated_tokens: score.estimated_tokens,
+        estimated_blocks: score.estimated_blocks,
         attention_only_tokens: score.attention_only_tokens(),
         coverage: coverage.into(),
         cluster: score.cluster,

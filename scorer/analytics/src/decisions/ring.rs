@@ -60,6 +60,7 @@ pub(super) struct DecisionSummary {
     names: NameHashes,
     pub(super) decided_at_ms: u64,
     pub(super) has_ended: bool,
+    pub(super) has_succeeded: bool,
     /// The address of the chosen endpoint.
     pub(super) chosen: Option<String>,
     pub(super) causes: Option<Causes>,
@@ -121,12 +122,14 @@ impl DecisionRing {
             shortened_at: None,
             encoded: encode(&decision),
         };
+        let has_succeeded = has_succeeded(&decision);
         let chosen = decision.endpoints.into_iter().next();
         let summary = DecisionSummary {
             position,
             names,
             decided_at_ms: decision.decided_at_ms,
             has_ended: decision.result.is_some(),
+            has_succeeded,
             chosen: chosen.map(|endpoint| endpoint.address),
             causes: decision.causes,
         };
@@ -239,6 +242,11 @@ impl FoundDecisions<'_> {
         decisions.truncate(self.limit);
         decisions
     }
+}
+
+pub(super) fn has_succeeded(decision: &Decision) -> bool {
+    let status = decision.result.as_ref().and_then(|result| result.status);
+    status.is_some_and(|status| status < 400)
 }
 
 /// Keeps the chosen endpoint and one rival. After a spill the rival is the endpoint with the longest

@@ -20,6 +20,12 @@ impl ReportedSizes {
         Self(by_name)
     }
 
+    /// The data-parallel ranks behind the address, and at least 1.
+    pub(crate) fn ranks(&self, address: &str) -> u32 {
+        let engines = self.0.get(address).into_iter().flatten();
+        engines.fold(1, |most, engine| most.max(engine.ranks.len() as u32))
+    }
+
     /// A name may stand for engines of several clusters or ports. The largest counts, because a size
     /// that is too small would have the engine swept again and again.
     pub(crate) fn of(&self, address: &str, model: &str) -> CacheSize {

@@ -7,9 +7,14 @@ use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use tokio::time::Instant;
 
-/// A caller may send 10,000 reports a second, or record 250,000 keys.
-const REPORT_COST: Duration = Duration::from_micros(100);
-const KEY_COST: Duration = Duration::from_micros(4);
+/// Each of these uses up a caller's budget.
+pub(super) const REPORTS_PER_SECOND: u64 = 10_000;
+pub(super) const BYTES_PER_SECOND: u64 = 25_000_000;
+pub(super) const KEYS_PER_SECOND: u64 = 250_000;
+
+const REPORT_COST: Duration = Duration::from_nanos(1_000_000_000 / REPORTS_PER_SECOND);
+const BYTE_COST: Duration = Duration::from_nanos(1_000_000_000 / BYTES_PER_SECOND);
+const KEY_COST: Duration = Duration::from_nanos(1_000_000_000 / KEYS_PER_SECOND);
 
 /// The cost that may be spent at once after a quiet time.
 const BURST: Duration = Duration::from_millis(500);
@@ -28,7 +33,12 @@ impl Default for CallerBudgets {
 
 impl CallerBudgets {
     /// Pays for a call's reports. The error is the time until the caller may send again.
-    pub(super) fn admit(&self, caller: Option<IpAddr>, reports: usize) -> Result<(), Duration> {
+    pub(super) fn admit(
+        &self,
+        caller: Option<IpAddr>,
+        reports: usize,
+        bytes: usize,
+    ) -> Result<(), Duration> {
         let full_at = self.0.lock().get(&caller).copied();
         let pause = full_at.map_or(Duration::ZERO, |full_at| {
             full_at.saturating_duration_since(Instant::now() + BURST)
@@ -37,7 +47,8 @@ impl CallerBudgets {
             return Err(pause);
         }
 
-        self.spend(caller, REPORT_COST * reports.max(1) as u32);
+        let by_count = REPORT_COST * reports.max(1) as u32;
+        self.spend(caller, by_count.max(BYTE_COST * bytes as u32));
         Ok(())
     }
 
@@ -67,11 +78,11 @@ mod tests {
 
         let mut admitted_keys = 0;
         for _ in 0..10_000 {
-            if budgets.admit(flooding, 10).is_ok() {
+            if budgets.admit(flooding, 10, 0).is_ok() {
                 budgets.spend_on_keys(flooding, 12_250);
                 admitted_keys += 12_250;
             }
-            assert_eq!(budgets.admit(other, 5), Ok(()));
+            assert_eq!(budgets.admit(other, 5, 0), Ok(()));
             tokio::time::advance(Duration::from_millis(1)).await;
         }
 
@@ -79,5 +90,14 @@ mod tests {
             (2_500_000..2_600_000).contains(&admitted_keys),
             "{admitted_keys}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn report_budget_admits_few_large_calls_of_one_caller_at_once() {
+        let budgets = CallerBudgets::default();
+
+        let admitted = (0..100).filter(|_| budgets.admit(None, 1, 1_000_000).is_ok());
+
+        assert_eq!(admitted.count(), 13);
     }
 }

@@ -12,6 +12,7 @@ use proto_api::{Candidate, CandidateError, limits};
 use proto_model::{Endpoint, Publisher, Rank};
 use scorer_replica::Replicas;
 
+use super::turnover::{Addition, EngineCache};
 use crate::engines::Engines;
 use crate::scorer::Scorer;
 use crate::tickets;
@@ -22,8 +23,10 @@ const AGE_MS_MAX: u64 = 24 * 3_600_000;
 
 pub(super) struct ReportedChoice {
     pub(super) decision: Decision,
-    /// To the engines whose KV events will not show the prompt.
-    pub(super) routes: Vec<RecordRouteRequest>,
+    /// Of a `sent` report, to the engines whose KV events will not show the prompt.
+    pub(super) routes: Vec<(EngineCache, RecordRouteRequest)>,
+    /// Of a `done` report, at the same engines.
+    pub(super) additions: Vec<(EngineCache, Addition)>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +49,7 @@ struct Target {
     result: TicketEndpoint,
     /// The engine has several ranks, and the report names none.
     is_rank_unknown: bool,
+    is_rank_named: bool,
 }
 
 impl ReportedChoice {
@@ -76,9 +80,15 @@ impl ReportedChoice {
             .transpose()?;
 
         let mut routes = Vec::new();
-        if matches!(report.event(), Event::Sent | Event::Done) {
-            let targets = prefill.iter().chain([&chosen]);
-            routes.extend(targets.filter_map(|target| target.route(&ticket)));
+        let mut additions = Vec::new();
+        let targets = prefill.iter().chain([&chosen]);
+        for target in targets.filter(|target| target.needs_route(&ticket)) {
+            let cache = target.cache(&ticket, scorer.engines());
+            match report.event() {
+                Event::Sent => routes.push((cache, target.route(&ticket))),
+                Event::Done => additions.push((cache, target.addition(&ticket, report))),
+                _ => {}
+            }
         }
 
         let computing = prefill.as_ref().unwrap_or(&chosen);
@@ -88,7 +98,11 @@ impl ReportedChoice {
             result,
             ..decision(ticket, &chosen, prefill.as_ref())
         };
-        Ok(Self { decision, routes })
+        Ok(Self {
+            decision,
+            routes,
+            additions,
+        })
     }
 }
 
@@ -139,6 +153,7 @@ impl Target {
         Self {
             result,
             is_rank_unknown: ranks.len() > 1,
+            is_rank_named: candidate.rank().is_some(),
         }
     }
 
@@ -146,16 +161,62 @@ impl Target {
         self.result.coverage() >= EventCoverage::Complete
     }
 
-    fn route(&self, ticket: &ScoreTicket) -> Option<RecordRouteRequest> {
-        let is_needed = !self.has_complete_events() && !ticket.text_keys.is_empty();
-        is_needed.then(|| RecordRouteRequest {
+    fn needs_route(&self, ticket: &ScoreTicket) -> bool {
+        !self.has_complete_events() && !ticket.text_keys.is_empty()
+    }
+
+    fn route(&self, ticket: &ScoreTicket) -> RecordRouteRequest {
+        RecordRouteRequest {
             cluster: self.result.cluster.clone(),
             address: self.result.address.clone(),
             rank: self.result.rank,
             kind: RouteKind::Estimated.into(),
             keys: ticket.text_keys.clone(),
             ..Default::default()
-        })
+        }
+    }
+
+    fn cache(&self, ticket: &ScoreTicket, engines: &Engines) -> EngineCache {
+        let address = &self.result.address;
+        let sizes = &engines.served().cache_sizes;
+
+        // A CPU tier has copies of the GPU's blocks.
+        let size = sizes.of(address, &ticket.model);
+        let of_rank = size.gpu_tokens.max(size.cpu_tokens);
+        let ranks = if self.is_rank_named {
+            1
+        } else {
+            sizes.ranks(address)
+        };
+
+        EngineCache {
+            address: address.clone(),
+            rank: self.result.rank,
+            tokens: of_rank.saturating_mul(ranks),
+        }
+    }
+
+    fn addition(&self, ticket: &ScoreTicket, done: &RouteReport) -> Addition {
+        let keys = (ticket.text_keys.len() as u32).saturating_sub(self.result.estimated_blocks);
+        let prompt = done.prompt_tokens.unwrap_or(ticket.prompt_tokens);
+
+        // The usage of a disaggregated request does not say what each engine had cached.
+        let tokens = match done.cached_tokens.filter(|_| done.prefill.is_empty()) {
+            Some(cached) => {
+                let computed = prompt.saturating_sub(cached);
+                computed.saturating_add(done.completion_tokens())
+            }
+            // The reply counts as a new part of the next turn.
+            None => {
+                let expected = self
+                    .result
+                    .reusable_tokens
+                    .max(self.result.estimated_tokens);
+                let cached_share = f64::from(expected) / f64::from(ticket.prompt_tokens.max(1));
+                (f64::from(prompt) * (1.0 - cached_share)) as u32
+            }
+        };
+        Addition { keys, tokens }
     }
 }
 

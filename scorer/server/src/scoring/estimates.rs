@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use proto_api::v1::prefix_trace::Obstacle;
 use proto_api::v1::{Profile, ScoreResponse};
 use proto_api::{Candidate, Failure, PromptExtent, ScoreQuery, limits};
 use proto_model::{BlockKey, Source};
@@ -93,7 +94,8 @@ impl<'a> Estimates<'a> {
                 .iter()
                 .all(ScoredEndpoint::is_proven_complete);
 
-        let routed = if (has_gap || !lists_only_candidates(query)) && self.has_route() {
+        let may_estimate = (has_gap || !lists_only_candidates(query)) && !bypasses_cache(answer);
+        let routed = if may_estimate && self.has_route() {
             self.look_up(query).scored_endpoints
         } else {
             Vec::new()
@@ -173,6 +175,11 @@ impl<'a> Estimates<'a> {
 
 fn lists_only_candidates(query: &ScoreQuery) -> bool {
     !query.candidates.is_empty() && query.best_holders == 0
+}
+
+fn bypasses_cache(answer: &ScoreResponse) -> bool {
+    let trace = answer.trace.as_ref();
+    trace.is_some_and(|trace| trace.obstacle() == Obstacle::PromptLogprobs)
 }
 
 /// Whether the endpoint holds no more of the prompt than its events say.

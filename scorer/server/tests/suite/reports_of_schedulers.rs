@@ -7,6 +7,9 @@ use axum::Router;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use common_engine::{CacheSize, EngineDescription, EngineKind};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use proto_api::PromptCheckpoint;
 use proto_api::v1::{PrefixTrace, ScoreTicket, TicketEndpoint};
 use proto_model::Medium;
@@ -17,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::common::http::{get, post};
 use crate::common::{World, publisher, space, stored, tokens as token_ids};
+use crate::engines::described::described;
 use crate::estimates::{cache, chat, picture, world};
 
 const A: &str = "http://10.0.0.1:8000";
@@ -59,8 +63,8 @@ impl Service {
         answer["warnings"].clone()
     }
 
-    /// Scores the prompt, reports that it went to `endpoint`, and waits for the route.
-    async fn send(&self, query: &Value, endpoint: &str) {
+    /// Scores the prompt, reports that it went to `endpoint`, and waits for the route. Returns the ticket.
+    async fn send(&self, query: &Value, endpoint: &str) -> Value {
         let ticket = self.score(query.clone()).await["ticket"].take();
         let sent = json!([{"ticket": ticket, "event": "sent", "endpoint": endpoint}]);
         assert_eq!(self.report(sent).await, json!([]));
@@ -72,6 +76,23 @@ impl Service {
         };
         let waited = tokio::time::timeout(Duration::from_secs(30), has_route).await;
         waited.expect("a route");
+        ticket
+    }
+
+    /// The engine `B` serves the model `bare`, with a cache of this size on the GPU and the CPU of each rank.
+    fn describe_b(&self, tokens: u32, ranks: u32) {
+        let address = "10.0.0.2:8000".parse().unwrap();
+        let engines = described(address, EngineKind::Vllm, None, &json!([{"id": "bare"}]));
+        let engine = EngineDescription {
+            ranks: (0..ranks).collect(),
+            cache_size: CacheSize {
+                gpu_tokens: tokens,
+                cpu_tokens: tokens,
+                ..CacheSize::default()
+            },
+            ..EngineDescription::clone(&engines[0])
+        };
+        self.world.scorer.engines().describe(&[Arc::new(engine)]);
     }
 
     async fn decisions(&self) -> Vec<Value> {
@@ -169,6 +190,86 @@ async fn reported_prompt_draws_none_of_another_salt_adapter_or_model() {
         json!({"model": "m", "chat": salted}),
     ] {
         assert_eq!(service.score(other).await["endpoints"], json!([]));
+    }
+}
+
+#[tokio::test]
+async fn reported_prompts_leave_the_estimates_as_they_leave_the_engines_cache() {
+    let with_reply = json!({"prompt_tokens": 900, "cached_tokens": 400, "completion_tokens": 500});
+    for (usage, ranks, expected) in [
+        (json!({"prompt_tokens": 2_000, "cached_tokens": 0}), 1, 10),
+        (json!({"prompt_tokens": 2_000}), 1, 10),
+        (json!({"prompt_tokens": 2_000}), 2, 20),
+        (with_reply, 1, 20),
+        // By the scorer's own estimate, a prompt has 1,500 tokens.
+        (json!({}), 1, 13),
+    ] {
+        let service = Service::start().await;
+        service.describe_b(20_000, ranks);
+        let queries = Vec::from_iter(
+            (10..40).map(|n| json!({"model": "bare", "text": format!("{n} ").repeat(2_000)})),
+        );
+
+        for query in &queries {
+            let mut done = usage.clone();
+            done["ticket"] = service.send(query, B).await;
+            done["event"] = json!("done");
+            done["endpoint"] = json!(B);
+            service.report(json!([done])).await;
+        }
+
+        let mut newest_kept = 0;
+        for query in queries.iter().rev() {
+            if !is_estimated_in_full(&service.score(query.clone()).await, B) {
+                break;
+            }
+            newest_kept += 1;
+        }
+        assert_eq!(newest_kept, expected, "{usage} at {ranks} ranks");
+    }
+}
+
+#[tokio::test]
+async fn reported_retry_at_another_rank_records_a_route_there() {
+    let service = Service::start().await;
+    let query = json!({"model": "bare", "text": "Hi. ".repeat(100)});
+    let ticket = service.send(&query, B).await;
+
+    let retry = json!([{"ticket": ticket, "event": "sent", "endpoint": format!("{B}#1")}]);
+    service.report(retry).await;
+    // Routes reach the store in their order.
+    let later = json!({"model": "bare", "text": "Ho. ".repeat(100)});
+    service.send(&later, A).await;
+
+    let answer = service.score(query).await;
+    assert_eq!(answer["endpoints"].as_array().unwrap().len(), 2, "{answer}");
+}
+
+#[tokio::test]
+async fn reported_retry_counts_once_after_its_failed_attempt() {
+    let service = Service::start().await;
+    let query = json!({"model": "m", "chat": chat(&json!("hi"))});
+    let ticket = service.score(query).await["ticket"].take();
+    let failed = json!({"ticket": ticket, "event": "failed", "endpoint": A, "status": 503});
+    let done = json!({"ticket": ticket, "event": "done", "endpoint": B, "prompt_tokens": 300, "cached_tokens": 0});
+
+    service.report(json!([failed, done, done])).await;
+
+    let (_, savings) = get(&service.routes, "/v1/savings").await;
+    assert_eq!(savings["fleet"]["prompt_tokens"], 300, "{savings}");
+}
+
+#[tokio::test]
+async fn reported_prompt_draws_no_request_for_its_log_probabilities() {
+    for content in [json!("hi"), picture(&data_url('A', 40_000))] {
+        let service = Service::start().await;
+        let mut body = chat(&content);
+        service.send(&json!({"model": "m", "chat": body}), B).await;
+
+        body["prompt_logprobs"] = json!(1);
+        let answer = service.score(json!({"model": "m", "chat": body})).await;
+
+        assert_eq!(tokens(&answer, B, "weighted_tokens"), 0, "{answer}");
     }
 }
 
@@ -377,6 +478,7 @@ async fn forged_tickets_with_extreme_numbers_break_no_listing() {
     for path in ["/v1/savings", "/v1/decisions"] {
         assert_eq!(get(&service.routes, path).await.0, StatusCode::OK);
     }
+    assert_eq!(service.decisions().await[0]["picker"], "mine");
 }
 
 #[tokio::test]
@@ -400,6 +502,9 @@ async fn false_usage_in_reports_changes_no_trust() {
     cache(&service.world, "10.0.0.1:8000", &body, 1.0).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
 
+    let result = &service.decisions().await[0]["result"];
+    assert_eq!(result["cached_tokens"], 0);
+    assert!(result["predicted_tokens"].as_u64() > Some(0), "{result}");
     assert_eq!(service.score(query).await["endpoints"][0]["trust"], "exact");
 }
 
@@ -478,4 +583,34 @@ async fn flood_of_reports_is_refused_while_score_is_answered() {
     service.score(query).await;
     tokio::time::advance(Duration::from_secs(1)).await;
     assert_eq!(call(250).await, 200);
+}
+
+#[test]
+fn large_calls_of_reports_wait_in_a_bounded_queue() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime
+        .enable_all()
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+
+    runtime.block_on(async {
+        let service = Service::start().await;
+        let body =
+            json!({"reports": [{"ticket": "A".repeat(70_000), "event": "sent", "endpoint": A}]});
+        // No call is read while the only thread is taken.
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
+        tokio::task::spawn_blocking(move || released.recv());
+
+        let mut calls: FuturesUnordered<_> = (0..65)
+            .map(|_| post(&service.routes, "/v1/routes/report", body.clone()))
+            .collect();
+        let first = tokio::time::timeout(Duration::from_secs(30), calls.next()).await;
+        drop(release);
+        let others: Vec<_> = calls.map(|(status, _)| status).collect().await;
+
+        let (status, _) = first.expect("a refusal").unwrap();
+        assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(others, [StatusCode::OK; 64]);
+    });
 }

@@ -49,7 +49,8 @@ impl PartialPromptsCheck {
             (
                 "most have an image, audio or video",
                 "for exact matches, set scorer.engines.media. KVAtlas's router and its plugin for llm-d route these \
-                 prompts by estimates. Let any other scheduler ask Score for estimates, and report its choices",
+                 prompts by estimates. So does any other scheduler that asks Score for estimates, and whose choices \
+                 `kvatlas why` lists",
             )
         } else {
             (

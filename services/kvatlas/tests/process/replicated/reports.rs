@@ -48,12 +48,13 @@ fn report_at_one_scorer_gives_every_scorer_the_estimate_and_the_decision() {
     // Decisions are passed on only once the scorers have joined each other.
     wait_for("the decision at the other scorer", || {
         let ticket = &call(asked, "/v1/score", &query)["ticket"];
+        let sent = json!({"ticket": ticket, "event": "sent", "endpoint": engine.address});
         let done = json!({"ticket": ticket, "event": "done", "endpoint": engine.address,
             "prompt_tokens": 150, "cached_tokens": 16});
         call(
             told,
             "/v1/routes/report",
-            &json!({"scheduler": "mine", "reports": [done]}),
+            &json!({"scheduler": "mine", "reports": [sent, done]}),
         );
         asked.get("/v1/decisions").1.contains("first").then_some(())
     });
