@@ -15,6 +15,14 @@ async fn await_health(sites: &[Site], status: &str) {
     }
 }
 
+/// The list of models can precede the health check that shows a gateway. Until then, an empty list means 404.
+async fn list_gateway(site: &Site, next: &Site) {
+    site.list(&[next.address()], &[]).await;
+
+    let snapshot = site.gateway.engines.current();
+    eventually(async || snapshot.all().all(|engine| engine.is_gateway())).await;
+}
+
 fn assert_loop(answer: &str, reason: &str) {
     assert!(answer.starts_with("HTTP/1.1 508"), "{answer}");
     assert!(
@@ -28,8 +36,7 @@ async fn routing_loop_is_refused_with_a_finding() {
     for count in 1..=3 {
         let sites = sites(count).await;
         for (position, site) in sites.iter().enumerate() {
-            site.list(&[sites[(position + 1) % count].address()], &[])
-                .await;
+            list_gateway(site, &sites[(position + 1) % count]).await;
         }
 
         let entry = &sites[0].gateway;
@@ -51,7 +58,7 @@ async fn routing_loop_is_refused_with_a_finding() {
 #[tokio::test]
 async fn routing_loop_through_a_peer_is_refused() {
     let sites = sites(2).await;
-    sites[1].list(&[sites[0].address()], &[]).await;
+    list_gateway(&sites[1], &sites[0]).await;
     sites[0].list(&[], &[("other", sites[1].address())]).await;
     for site in &sites {
         assert_loop(&site.gateway.chat().await, "come back");
