@@ -288,7 +288,7 @@ scripts() {
 oldest_python() {
   case "$1" in
     loadtest/live | loadtest/nodes | loadtest/outcome | loadtest/record | loadtest/routers) echo 3.12 ;;
-    proto/python/* | testdata/*) echo 3.12 ;;
+    loadtest/clients/speed | proto/python/* | testdata/*) echo 3.12 ;;
     *) cat .python-version ;;
   esac
 }

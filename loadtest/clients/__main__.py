@@ -163,8 +163,13 @@ def new_folder(path: Path) -> Path:
 
 
 def main() -> int:
+    # The benchmark is a program of its own, because it runs in vLLM's environment.
+    if sys.argv[1:2] == ["speed"]:
+        os.execv(sys.executable, [sys.executable, str(Path(__file__).with_name("speed")), *sys.argv[2:]])
+
     built = ROOT / "target/debug"
-    parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__)
+    epilog = "`python loadtest/clients speed --help` describes the benchmark of all interfaces."
+    parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__, epilog=epilog)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
     parser.add_argument("--only", choices=PARTS, help="default: all parts")
