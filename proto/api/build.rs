@@ -197,6 +197,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // A drain is rare, and must not make every delta larger.
     let mut builder = tonic_prost_build::configure()
+        .codec_path("crate::codec::CountingCodec")
         .boxed(".kvatlas.v1.Delta.change.drain_began")
         .boxed(".kvatlas.v1.Delta.change.question_asked");
     builder = with_json_answers(builder);

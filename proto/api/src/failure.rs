@@ -115,6 +115,17 @@ impl Failure {
         }
     }
 
+    /// The list in `field` has more elements than `limit`.
+    #[must_use]
+    pub fn too_many(field: &str, limit: usize) -> Self {
+        let message =
+            format!("{field} has more than {limit} elements; at most {limit} are allowed");
+        Self {
+            field: Some(field.to_owned().into()),
+            ..Self::new(FailureKind::TooLarge, message)
+        }
+    }
+
     /// The scorer is still loading the model's tokenizer.
     #[must_use]
     pub fn loading(message: impl Into<String>) -> Self {

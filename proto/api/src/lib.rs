@@ -5,12 +5,14 @@
 //! the vocabulary of `proto-model`) only through a validating `TryFrom`. Responses have no such
 //! second type. They are the generated messages, which also serialize to the JSON of the HTTP API.
 
+mod codec;
 mod decision;
 mod failure;
 mod invalid;
 mod json;
 mod key_sample;
 pub mod limits;
+mod long_messages;
 mod marks;
 mod names;
 mod news;
@@ -27,6 +29,7 @@ pub use decision::conversation::{
 pub use decision::fallback::FallbackReason;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
+pub use long_messages::{SHORT_MESSAGE_BYTES, read_message};
 pub use marks::{PromptCheckpoint, PromptPart};
 pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteEndpoint,

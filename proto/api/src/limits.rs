@@ -34,8 +34,14 @@ pub const IDENTIFIER_BYTES: usize = 512;
 /// Candidate endpoints of one request.
 pub const CANDIDATES: usize = 16_384;
 
+/// Regions of one `PickRequest`.
+pub const REGIONS: usize = 64;
+
 /// Requests of one `PickBatchRequest`, with their samples.
 pub const PICK_BATCH: usize = 4096;
+
+/// Candidates of all requests of one `PickBatchRequest`, and likewise their regions.
+pub const PICK_BATCH_NAMES: usize = 1 << 18;
 
 /// Reports of one `PickReportRequest`.
 pub const PICK_REPORTS: usize = 16_384;

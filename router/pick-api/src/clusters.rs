@@ -2,20 +2,18 @@
 //! and has no API key for a peer cluster, so `Pick` returns only this cluster's engines.
 
 use common_openai::truncated;
-use proto_api::{Failure, FailureKind};
+use proto_api::{Failure, FailureKind, limits};
 use router_decision::{REGIONS_HEADER, Routed, model_at_peer};
 use router_discovery::is_region;
 use router_monitor::AllowedClusters;
 
 use crate::{PickHandler, at_most, invalid};
 
-const REGIONS_MAX: usize = 64;
-
 const REGION_FORM: &str = "at most 63 letters, digits, '-', '_' and '.'";
 
 /// The clusters that the field `regions` allows.
 pub(crate) fn clusters_in(regions: &[String]) -> Result<AllowedClusters, Failure> {
-    at_most("regions", regions.len(), REGIONS_MAX)?;
+    at_most("regions", regions.len(), limits::REGIONS)?;
     if let Some(name) = regions.iter().find(|name| !is_region(name)) {
         let name = truncated(name);
         let message = format!("{name:?} is no region's name, which has {REGION_FORM}");

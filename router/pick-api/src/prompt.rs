@@ -1,11 +1,10 @@
 //! Validates a `PickRequest`, and converts it to the HTTP request that an engine would get.
 
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common_openai::{Headers, parse_body};
+use common_openai::{Headers, parse_body, with_member};
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
@@ -15,7 +14,6 @@ use router_decision::{
 use router_discovery::HOP_HEADER;
 use router_monitor::{AllowedClusters, PoolSnapshot};
 use serde_json::json;
-use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -225,20 +223,19 @@ async fn with_model(field: &'static str, body: &Bytes, model: String) -> Result<
     }
 
     let renamed = parse_body(body, move |body| {
-        // The parser's message may quote the body, so the caller does not get it.
-        set_model(body, &model).map_err(|_| match MisplacedInputError::find(field, body) {
-            Some(misplaced) => invalid("input", misplaced.to_string()),
-            None => invalid("input", "the body is not a JSON object"),
-        })
+        let named = with_member(body, "model", |_| Ok(Some(json!(model).to_string())));
+        named
+            .ok()
+            .flatten()
+            .ok_or_else(|| match MisplacedInputError::find(field, body) {
+                Some(misplaced) => invalid("input", misplaced.to_string()),
+                None => invalid(
+                    "input",
+                    "the body is not a JSON object with at most one `model`",
+                ),
+            })
     });
     renamed.await.map(Bytes::from)
-}
-
-fn set_model(body: &[u8], model: &str) -> serde_json::Result<Vec<u8>> {
-    let model = to_raw_value(model)?;
-    let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(body)?;
-    members.insert("model".to_owned(), &model);
-    serde_json::to_vec(&members)
 }
 
 /// The model that engines use for a request that names none. If they have several, the decision refuses it.

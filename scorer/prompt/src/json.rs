@@ -31,11 +31,21 @@ pub fn parse_json(text: &[u8]) -> Result<Value, JsonError> {
 
 /// `value`, which `serde_json` has parsed from `text`, without that parser's rounding of integers.
 pub(crate) fn exact(value: Value, text: &[u8]) -> Value {
-    if may_have_rounded_integer(&value) {
-        parse_rewritten(text).unwrap_or(value)
-    } else {
-        value
+    if may_have_rounded_integer(&value)
+        && let Some(standard) = to_standard_json(text)
+    {
+        // A wrapped number may nest too deep. Two trees at once would take twice the memory.
+        drop(value);
+        let parsed = parse_standard(&standard).or_else(|_| parse_standard(text));
+        return parsed.unwrap_or_default();
     }
+    value
+}
+
+/// The parser's error if the text's first kilobytes nest too deep. The rest is not read.
+pub(crate) fn too_deep_at_start(text: &[u8]) -> Option<JsonError> {
+    let error = parse_standard(&text[..text.len().min(4096)]).err()?;
+    error.reason.starts_with("recursion limit").then_some(error)
 }
 
 fn parse_rewritten(text: &[u8]) -> Option<Value> {

@@ -5,11 +5,12 @@
 //! | read the body | `read` |
 //! | make the chat that the engine gives to its template | `conversation` |
 //! | render the template | `render`, `harmony` |
-//! | tokenize the text | `model/prompt_text`, `model/tokenizer`, `token_cache` |
+//! | tokenize the text | `model/prompt_text`, `model/pieces`, `model/tokenizer`, `token_cache` |
 //!
 //! Sync throughout; [`ModelLibrary::get`] and the hub client block on files and the network,
-//! everything else only computes.
+//! everything else only computes, for as long as its [`Budget`] allows.
 
+mod budget;
 mod causes;
 mod conversation;
 mod engine;
@@ -28,6 +29,7 @@ mod serving;
 mod token_cache;
 mod values;
 
+pub use budget::{Budget, OverBudget};
 pub use causes::with_causes;
 pub use engine::{Engine, EngineNameParseError};
 pub use hub::{HubError, HubModel, HubSettings, Proxies};
@@ -38,7 +40,7 @@ pub use library::{
 };
 pub use limits::{RenderLimits, RequestLimits};
 pub use model::{HybridLayerKind, LoadError, Model, ModelFiles, PartlyTokenizedPrompt};
-pub use prompt::{PromptError, TokenizedPrompt};
+pub use prompt::{PromptError, TokenizeError, TokenizedPrompt};
 pub use read::{
     Body, BodyError, ChatApiKind, ChatRequest, CompletionPrompt, CompletionRequest,
     PartlyParsedChatBody, PlainPrompt, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions,

@@ -45,6 +45,19 @@ impl RenderLimits {
     /// [`RequestLimits::template_bytes`] says.
     pub const REQUEST_TEMPLATE_BYTES: usize = 64 << 10;
 
+    /// The limits for the chat of a body with this size. A template can repeat a long name for each of
+    /// many messages, or indent each of many values deeply.
+    pub(crate) fn for_body(self, body_bytes: usize) -> Self {
+        const TEMPLATES_OWN_BYTES: usize = 128 << 10;
+        const BYTES_PER_BODY_BYTE: usize = 4;
+
+        let output_bytes = TEMPLATES_OWN_BYTES + BYTES_PER_BODY_BYTE * body_bytes;
+        Self {
+            output_bytes: self.output_bytes.min(output_bytes),
+            ..self
+        }
+    }
+
     /// The limits of a template that came with a chat of this size. Some templates append each message
     /// to one string, and so copy the whole text several times for each message.
     pub(crate) fn for_request(self, messages: usize, text_bytes: usize) -> Self {

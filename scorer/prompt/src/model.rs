@@ -4,6 +4,7 @@ mod family;
 mod files;
 mod hybrid_layers;
 mod kimi;
+mod pieces;
 mod prompt_text;
 mod ranks;
 mod tekken;
@@ -27,6 +28,7 @@ use parking_lot::RwLock;
 use proto_model::CacheSalt;
 use serde_json::json;
 
+use crate::budget::Budget;
 use crate::engine::Engine;
 use crate::harmony;
 use crate::limits::{RenderLimits, RequestLimits};
@@ -35,7 +37,7 @@ use crate::read::{
     BodyError, ChatApiKind, ChatRequest, ChatTemplateFields, CompletionPrompt, CompletionRequest,
     PartlyParsedChatBody, TokenizeOptions, TruncationTarget,
 };
-use crate::render::{RenderedChat, Template, TemplateCompileError};
+use crate::render::{RenderAllowance, RenderedChat, Template, TemplateCompileError};
 use crate::serving::{ModelFamily, ServingSettings, SpecialTokensAndFamily};
 use crate::token_cache::{MODEL_BYTES, TokenCache};
 use templates::Templates;
@@ -56,8 +58,7 @@ pub struct Model {
     templates: Templates,
     /// The model's kind, if the engine renders its chats in code instead of a template.
     own_renderer: Option<String>,
-    /// OpenAI's format for gpt-oss, if the engine writes the model's chats in it.
-    harmony: Option<Template>,
+    is_harmony: bool,
     /// See [`effort_without_thinking`](Self::effort_without_thinking).
     least_effort: OnceLock<&'static str>,
     options: ServingSettings,
@@ -158,15 +159,10 @@ impl Model {
         let mut own_renderer =
             family::own_renderer(&sources.files, &sources.config, options.engine)?;
         // A tokenizer without the format's tokens belongs to another model.
-        let is_gpt_oss = own_renderer
+        let is_harmony = own_renderer
             .as_ref()
             .is_some_and(|kind| kind.starts_with("GptOss"))
             && tokenizer.is_added_token("<|channel|>");
-        let harmony = if is_gpt_oss {
-            Some(templates::harmony(&options)?)
-        } else {
-            None
-        };
         if is_tekken {
             own_renderer = Some(family::MISTRAL_FORMAT.to_owned());
         } else if options.chat_template.is_some() {
@@ -175,7 +171,7 @@ impl Model {
 
         Ok(Self {
             name: name.to_owned(),
-            harmony,
+            is_harmony,
             tokenizer,
             token_cache,
             sources,
@@ -189,7 +185,7 @@ impl Model {
 
     /// Whether chats are in the format of gpt-oss, and not rendered by a template.
     pub fn is_harmony(&self) -> bool {
-        self.harmony.is_some()
+        self.is_harmony
     }
 
     pub fn name(&self) -> &str {
@@ -214,8 +210,8 @@ impl Model {
         let model = request.common.model.clone();
         let salt = request.common.salt.clone();
 
-        let mut prompt = self.begin_chat(request, salt.as_ref())?;
-        self.read(&mut prompt, usize::MAX)?;
+        let mut prompt = self.begin_chat(request, salt.as_ref(), &Budget::Unlimited)?;
+        self.read(&mut prompt, usize::MAX, &Budget::Unlimited)?;
 
         Ok(TokenizedPrompt {
             until_multimodal: prompt.until_multimodal(),
@@ -230,6 +226,7 @@ impl Model {
         &self,
         mut request: ChatRequest,
         salt: Option<&CacheSalt>,
+        budget: &Budget,
     ) -> Result<PartlyTokenizedPrompt, PromptError> {
         if self.is_sglang() {
             if let Some(ids) = request.parts.sglang.input_ids.take() {
@@ -251,12 +248,12 @@ impl Model {
         }
 
         let mut options = request.common.tokenize;
-        if self.harmony.is_some() || self.is_sglang() {
+        if self.is_harmony || self.is_sglang() {
             options.truncate = None;
             options.add_special_tokens = false;
         }
 
-        let rendered = self.prompt_text(request)?;
+        let rendered = self.prompt_text(request, budget)?;
         let until_multimodal = rendered.until_multimodal;
         if until_multimodal && options.truncate.is_some() {
             return Err(PromptError::TruncatedMultimodal);
@@ -275,7 +272,7 @@ impl Model {
     /// The text that a chat request's template gives, up to the first part that is
     /// not text.
     pub fn render(&self, request: ChatRequest) -> Result<String, PromptError> {
-        self.prompt_text(request).map(|rendered| rendered.text)
+        Ok(self.prompt_text(request, &Budget::Unlimited)?.text)
     }
 
     /// SGLang's requests lack vLLM's fields for templates and the tokenizer.
@@ -310,10 +307,15 @@ impl Model {
         Some(least)
     }
 
-    fn prompt_text(&self, request: ChatRequest) -> Result<RenderedChat, PromptError> {
+    fn prompt_text(
+        &self,
+        request: ChatRequest,
+        budget: &Budget,
+    ) -> Result<RenderedChat, PromptError> {
         let ChatRequest {
             mut parts,
             template,
+            body_bytes,
             ..
         } = request;
         parts.check_variables().map_err(PromptError::Body)?;
@@ -331,9 +333,15 @@ impl Model {
             parts.reasoning_effort = Some(effort.to_owned());
         }
 
-        if let Some(template) = &self.harmony {
-            return harmony::render(template, parts, &self.options).map_err(PromptError::Render);
+        let output_bytes = self.options.render.for_body(body_bytes).output_bytes;
+        if self.is_harmony {
+            return harmony::render(parts, &self.options, output_bytes)
+                .map_err(PromptError::Render);
         }
+        let allowance = &RenderAllowance {
+            budget: budget.clone(),
+            output_bytes,
+        };
 
         // SGLang uses the template of gpt-oss for its other interfaces only.
         if parts.interface == ChatApiKind::Responses
@@ -346,9 +354,15 @@ impl Model {
         if !self.is_sglang()
             && let Some(source) = template
         {
-            let template = self.compile(&source.map_err(PromptError::Body)?, &parts)?;
+            let source = source.map_err(PromptError::Body)?;
+            // Compiling a template takes milliseconds.
+            budget
+                .allow_long_step()
+                .map_err(|error| PromptError::Render(error.into()))?;
+
+            let template = self.compile(&source, &parts)?;
             return template
-                .render_untrusted(parts, &self.sources.traits, &self.options)
+                .render_untrusted(parts, &self.sources.traits, &self.options, allowance)
                 .map_err(PromptError::Render);
         }
 
@@ -361,13 +375,13 @@ impl Model {
             return Err(self.rendered_in_code("Kimi, with tools"));
         }
         template
-            .render(parts, &self.sources.traits, &self.options)
+            .render(parts, &self.sources.traits, &self.options, allowance)
             .map_err(PromptError::Render)
     }
 
     /// The error that prevents rendering any chat of this model, if there is one.
     pub fn chat_error(&self) -> Option<PromptError> {
-        if self.harmony.is_some() {
+        if self.is_harmony {
             return None;
         }
         self.template(false).err()
@@ -451,7 +465,7 @@ impl Model {
         salt: Option<&CacheSalt>,
     ) -> Result<Vec<u32>, PromptError> {
         let mut prompt = self.begin(text, options, salt)?;
-        self.read(&mut prompt, usize::MAX)?;
+        self.read(&mut prompt, usize::MAX, &Budget::Unlimited)?;
         Ok(prompt.into_ids())
     }
 

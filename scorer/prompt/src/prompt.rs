@@ -2,6 +2,7 @@
 
 use proto_model::CacheSalt;
 
+use crate::budget::OverBudget;
 use crate::engine::Engine;
 use crate::read::BodyError;
 use crate::render::{RenderError, TemplateCompileError};
@@ -43,8 +44,12 @@ pub enum PromptError {
     Template(#[source] TemplateCompileError),
     #[error("the chat template cannot be rendered")]
     Render(#[source] RenderError),
-    #[error("the tokenizer of model {model:?} failed: {reason}")]
-    Tokenizer { model: String, reason: String },
+    #[error("the tokenizer of model {model:?} failed")]
+    Tokenizer {
+        model: String,
+        #[source]
+        error: TokenizeError,
+    },
     #[error(
         "truncate_prompt_tokens: which tokens are kept depends on those of an image, audio or \
          video, whose number only the engine knows"
@@ -56,4 +61,36 @@ pub enum PromptError {
     ContextUnknown { model: String },
     #[error("truncate_prompt_tokens: the context of {context} tokens less {output} output tokens allows at most {}", .context.saturating_sub(*.output))]
     ContextTooSmall { context: usize, output: usize },
+}
+
+impl PromptError {
+    pub fn is_over_budget(&self) -> bool {
+        matches!(
+            self,
+            Self::Render(RenderError::OverBudget(_))
+                | Self::Tokenizer {
+                    error: TokenizeError::OverBudget(_),
+                    ..
+                }
+        )
+    }
+}
+
+/// Why a text has no token ids.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenizeError {
+    #[error(
+        "the text has a number of more than {limit} digits, which is the limit with this \
+         tokenizer's pattern; send the prompt's token IDs"
+    )]
+    NumberTooLong { limit: usize },
+    #[error(
+        "the text is tokenized in pieces of {limit} bytes, but at the end of one each cut would \
+         change its tokens; send the prompt's token IDs"
+    )]
+    NoCut { limit: usize },
+    #[error(transparent)]
+    OverBudget(#[from] OverBudget),
+    #[error("{0}")]
+    Library(String),
 }

@@ -10,6 +10,7 @@
 mod body;
 mod chat;
 mod completion;
+mod density;
 mod fields;
 mod message;
 mod messages;
@@ -30,6 +31,7 @@ pub(crate) use tools::{Tool, ToolCall, ToolChoice};
 
 use proto_model::CacheSalt;
 
+use crate::budget::{Budget, OverBudget};
 use crate::engine::Engine;
 use crate::json::JsonError;
 
@@ -38,6 +40,8 @@ pub struct Body<'a> {
     pub bytes: &'a [u8],
     /// The same bytes, if the caller has parsed them.
     pub document: Option<serde_json::Map<String, serde_json::Value>>,
+    /// For parsing the bytes.
+    pub budget: &'a Budget,
 }
 
 impl<'a> From<&'a [u8]> for Body<'a> {
@@ -45,6 +49,7 @@ impl<'a> From<&'a [u8]> for Body<'a> {
         Self {
             bytes,
             document: None,
+            budget: &Budget::Unlimited,
         }
     }
 }
@@ -118,6 +123,15 @@ pub enum BodyError {
         "body of {bytes} bytes exceeds the limit of {limit} bytes; shorten the prompt or raise the limit"
     )]
     TooLarge { bytes: usize, limit: usize },
+    #[error(
+        "body of {bytes} bytes has so many small JSON values that they would take {memory} bytes, \
+         and the limit is {factor} times the body's size and 1 MiB; send fewer values, or the \
+         prompt's token IDs",
+        factor = density::SIZE_FACTOR_MAX
+    )]
+    TooDense { bytes: usize, memory: usize },
+    #[error(transparent)]
+    OverBudget(#[from] OverBudget),
     #[error("body is not usable JSON; send one JSON object in UTF-8")]
     Json(#[source] JsonError),
     #[error("{path}: found {found}, allowed is {allowed}")]

@@ -1,5 +1,6 @@
 //! Chat templates: Jinja configured as in `transformers`, which engines render with.
 
+mod allowance;
 mod bounds;
 mod environment;
 mod error;
@@ -9,21 +10,24 @@ mod python;
 mod syntax;
 mod tojson;
 
+pub(crate) use allowance::RenderAllowance;
 pub use error::{RenderError, TemplateCompileError};
+pub(crate) use tojson::JsonStyle;
 
-use std::io;
+use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use minijinja::{Environment, Value};
 use serde_json::Value as Json;
 
-use self::syntax::{operators, shape, source};
+use self::allowance::BoundedOutput;
+use self::syntax::{assignments, finished_loops, operators, shape, source};
+use crate::budget::OverBudget;
 use crate::conversation::{
     CONTINUE_TAG, ChatConversionRules, Conversation, MultimodalRenderMode, PromptEnding,
 };
 use crate::engine::Engine;
 use crate::limits::RenderLimits;
-use crate::long_texts;
 use crate::read::{ChatApiKind, ChatTemplateFields, SglangConversionRules};
 use crate::reasoning::ReasoningStyle;
 use crate::serving::{ContentFormat, ServingSettings, SpecialTokensAndFamily};
@@ -87,8 +91,10 @@ impl Template {
         let knows_developer = source.contains("'developer'") || source.contains("\"developer\"");
 
         let mut environment = environment::new(limits, options.clock.clone());
+        let rewritten = operators::rewrite(&assignments::rewrite(&source));
+        let rewritten = finished_loops::add_breaks(rewritten);
         environment
-            .add_template_owned(NAME, source::split_sums(&operators::rewrite(&source)))
+            .add_template_owned(NAME, source::split_sums(&rewritten))
             .map_err(|error| TemplateCompileError::new(&error))?;
 
         Ok(Self {
@@ -127,18 +133,18 @@ impl Template {
         parts: ChatTemplateFields,
         model: &SpecialTokensAndFamily,
         options: &ServingSettings,
+        allowance: &RenderAllowance,
     ) -> Result<RenderedChat, RenderError> {
-        let render = |parts, multimodal| self.render_with(parts, model, options, multimodal);
+        let render =
+            |parts, multimodal| self.render_with(parts, model, options, multimodal, allowance);
 
         // The text ends where it begins to depend on how multimodal parts are passed.
         let until_multimodal = parts.is_multimodal();
-        let marked = if until_multimodal {
-            Some(render(parts.clone(), MultimodalRenderMode::Marked)?)
-        } else {
-            None
-        };
+        // The copy has no spare capacity, so it takes less memory to render the original first.
+        let copy = until_multimodal.then(|| parts.clone());
         let (mut text, cut) = render(parts, MultimodalRenderMode::Given)?;
-        if let Some((marked, _)) = marked {
+        if let Some(copy) = copy {
+            let (marked, _) = render(copy, MultimodalRenderMode::Marked)?;
             text.truncate(common_length(&text, &marked));
         }
 
@@ -157,6 +163,7 @@ impl Template {
         model: &SpecialTokensAndFamily,
         options: &ServingSettings,
         multimodal: MultimodalRenderMode,
+        allowance: &RenderAllowance,
     ) -> Result<(String, Option<usize>), RenderError> {
         let rules = ChatConversionRules {
             options,
@@ -187,12 +194,17 @@ impl Template {
         variables.push(("documents".to_owned(), Value::from(())));
         variables.extend(conversation.variables.into_iter().map(converted));
         variables.push(("messages".to_owned(), messages));
+        variables.push((
+            allowance::VARIABLE.to_owned(),
+            Value::from_object(allowance.clone()),
+        ));
 
         let rendered = self.run_with_tools(
             &variables,
             conversation.tools,
             options.engine,
             expected_bytes,
+            allowance,
         )?;
 
         match conversation.ending {
@@ -233,13 +245,14 @@ impl Template {
         tools: Option<Vec<Json>>,
         engine: Engine,
         expected_bytes: usize,
+        allowance: &RenderAllowance,
     ) -> Result<String, RenderError> {
         let run = |tools: Value| {
             let context = variables
                 .iter()
                 .cloned()
                 .chain([("tools".to_owned(), tools)]);
-            self.run(Value::from_pairs(context), expected_bytes)
+            self.run(Value::from_pairs(context), expected_bytes, allowance)
         };
         let Some(tools) = tools else {
             return run(Value::from(()));
@@ -250,7 +263,12 @@ impl Template {
             .map(|tool| from_json(tool, engine))
             .collect();
         let result = run(tools.clone());
-        if result.is_ok() || !matches!(engine, Engine::Sglang(_)) {
+        // The other errors are limits that the engine does not have.
+        let has_failed = matches!(
+            result,
+            Err(RenderError::Refused { .. } | RenderError::Failed { .. })
+        );
+        if !has_failed || !matches!(engine, Engine::Sglang(_)) {
             return result;
         }
 
@@ -298,34 +316,63 @@ impl Template {
         parts: ChatTemplateFields,
         model: &SpecialTokensAndFamily,
         options: &ServingSettings,
+        allowance: &RenderAllowance,
     ) -> Result<RenderedChat, RenderError> {
-        shape::with_stack(shape::RENDER, || self.render(parts, model, options))
-            .map_err(|reason| RenderError::Failed { line: 0, reason })?
-    }
-
-    fn failure(&self, error: &minijinja::Error) -> RenderError {
-        RenderError::from_jinja(error, self.limits.fuel)
+        shape::with_stack(shape::RENDER, || {
+            self.render(parts, model, options, allowance)
+        })
+        .map_err(|reason| RenderError::Failed { line: 0, reason })?
     }
 
     /// The template's output, which has about `expected` bytes.
-    pub(crate) fn run(&self, context: Value, expected: usize) -> Result<String, RenderError> {
-        let template = self
-            .environment
-            .get_template(NAME)
-            .map_err(|error| self.failure(&error))?;
-
-        let mut output = BoundedOutput::new(self.limits.output_bytes, expected);
-        let result = template.render_captured_to(context, &mut output);
-
-        // An overflow also fails the rendering, but with a less helpful error.
-        if output.overflowed {
-            return Err(RenderError::TooLong {
-                limit: self.limits.output_bytes,
-            });
+    fn run(
+        &self,
+        context: Value,
+        expected: usize,
+        allowance: &RenderAllowance,
+    ) -> Result<String, RenderError> {
+        let mut environment = Cow::Borrowed(&self.environment);
+        let has_less_fuel = allowance.budget.fuel() < self.limits.fuel;
+        if has_less_fuel {
+            environment.to_mut().set_fuel(Some(allowance.budget.fuel()));
         }
-        result.map_err(|error| self.failure(&error))?;
-        output.into_text()
+
+        let mut output = BoundedOutput::new(allowance, expected);
+        let template = environment.get_template(NAME);
+        let result = template.and_then(|template| {
+            let rendered = template.render_captured_to(context, &mut output);
+            rendered.map(drop)
+        });
+
+        // An output that has stopped also fails the rendering, but with a less helpful error.
+        let text = output.into_text()?;
+        match result.map_err(|error| RenderError::from_jinja(&error, self.limits.fuel)) {
+            Ok(()) => Ok(text),
+            Err(RenderError::OutOfFuel { .. }) if has_less_fuel => Err(OverBudget.into()),
+            Err(error) => Err(error),
+        }
     }
+}
+
+/// Python's `json.dumps`.
+pub(crate) fn python_json(
+    json: &Json,
+    style: JsonStyle,
+    engine: Engine,
+) -> Result<String, RenderError> {
+    let text = tojson::dumps(&from_json(json.clone(), engine), style);
+    text.map_err(|error| RenderError::from_jinja(&error, 0))
+}
+
+/// Python's `str`.
+pub(crate) fn python_str(json: &Json, engine: Engine) -> Result<String, RenderError> {
+    let text = python::str_of(&from_json(json.clone(), engine));
+    text.map_err(|error| RenderError::from_jinja(&error, 0))
+}
+
+/// Python's `str.splitlines`.
+pub(crate) fn python_lines(text: &str) -> Vec<&str> {
+    python::lines(text, false)
 }
 
 /// The length in bytes of the common prefix of two texts, in whole characters.
@@ -357,45 +404,4 @@ fn cut_at_tag(mut rendered: String, last_text: &str) -> Result<String, RenderErr
         rendered.truncate(python::rstrip(&rendered).len());
     }
     Ok(rendered)
-}
-
-/// A template's output buffer, with a size limit.
-struct BoundedOutput {
-    bytes: Vec<u8>,
-    limit: usize,
-    overflowed: bool,
-}
-
-impl BoundedOutput {
-    /// Reserves `expected` bytes, because growing a long text copies it.
-    fn new(limit: usize, expected: usize) -> Self {
-        Self {
-            bytes: Vec::with_capacity(expected.min(limit)),
-            limit,
-            overflowed: false,
-        }
-    }
-
-    fn into_text(self) -> Result<String, RenderError> {
-        // Templates write text only; bytes cannot come in through JSON.
-        String::from_utf8(self.bytes).map_err(|_| RenderError::Failed {
-            line: 0,
-            reason: "the output is not UTF-8".to_owned(),
-        })
-    }
-}
-
-impl io::Write for BoundedOutput {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if bytes.len() > self.limit - self.bytes.len() {
-            self.overflowed = true;
-            return Err(io::Error::other("output limit reached"));
-        }
-        long_texts::append(&mut self.bytes, bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

@@ -22,10 +22,12 @@ pub(crate) fn from_json(json: Json, engine: Engine) -> Value {
             (None, None) => Value::from(number.as_f64().unwrap_or(f64::NAN)),
         },
         Json::String(text) => text_value(text),
-        Json::Array(values) => values
-            .into_iter()
-            .map(|value| from_json(value, engine))
-            .collect(),
+        Json::Array(values) => {
+            // `collect` would keep the JSON's buffer, which is up to twelve times as large.
+            let mut list = Vec::with_capacity(values.len());
+            list.extend(values.into_iter().map(|value| from_json(value, engine)));
+            Value::from(list)
+        }
         Json::Object(map) => match wrapped_number(&map) {
             Some(number) => from_wrapped_number(number, engine),
             None => Value::from_pairs(

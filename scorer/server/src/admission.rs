@@ -10,6 +10,9 @@
 //! buffers, where nobody can see or refuse them. So after each [`TIME_SLICE`] of scoring, a thread
 //! reads everything that has arrived. Its slot stays taken meanwhile, so the new queries queue up.
 //!
+//! Even parsing a long message takes milliseconds. Such messages have a queue of their own in place of
+//! the first one, and their thread passes its sockets on meanwhile.
+//!
 //! Queries are refused for their wait only in an overload, which [`overload`] defines. A patient
 //! query is not refused even then, but the limits on bytes apply to it.
 //!
@@ -19,10 +22,12 @@ mod arrival;
 mod body;
 mod bytes;
 mod lane;
+mod large_prompts;
 mod overload;
 mod queue;
 
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -30,6 +35,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use common_server::failed_calls::CallOrigin;
+use proto_api::{SHORT_MESSAGE_BYTES, read_message};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -41,10 +47,12 @@ pub(crate) use body::BodyFraming;
 use body::BufferedRequestBody;
 use bytes::ByteLimit;
 pub(crate) use bytes::Reservation;
-use queue::{PendingPermit, SizeFairQueryQueue, ThreadPermit};
+pub(crate) use large_prompts::PromptSize;
+use large_prompts::{LargePromptPermit, LargePrompts};
+use queue::{PendingPermit, SizeFairQueryQueue};
 
 /// A longer text is a large prompt. This is about 50,000 tokens, or a few milliseconds of tokenizing.
-pub(crate) const INLINE_BYTES: usize = 256 << 10;
+pub(crate) const INLINE_BYTES: usize = SHORT_MESSAGE_BYTES;
 
 /// How long a thread scores before it reads the sockets again.
 const TIME_SLICE: Duration = Duration::from_micros(500);
@@ -60,7 +68,9 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) struct QueryAdmissionControl {
     queries: Arc<SizeFairQueryQueue>,
-    large_prompts: Arc<SizeFairQueryQueue>,
+    /// Their bytes count as those of `queries`.
+    long_messages: Arc<SizeFairQueryQueue>,
+    large_prompts: LargePrompts,
     read_ahead: Arc<ByteLimit>,
     message_bytes_max: usize,
     /// A stream starts no further query while its open ones have so many bytes. A few streams then
@@ -74,7 +84,8 @@ impl QueryAdmissionControl {
             0 => settings.cores,
             given => given,
         };
-        let bytes_max = QUEUE_BYTES_MAX.min(common_server::memory::share(8));
+        let memory = common_server::memory::share(8);
+        let bytes_max = QUEUE_BYTES_MAX.min(memory);
         let queue = |slots| {
             let waits = metrics.queue_wait.clone();
             SizeFairQueryQueue::new(slots, settings.in_flight, bytes_max, waits)
@@ -82,7 +93,8 @@ impl QueryAdmissionControl {
 
         Self {
             queries: queue(settings.cores),
-            large_prompts: queue(tokenizing),
+            long_messages: queue(settings.cores),
+            large_prompts: LargePrompts::new(queue(tokenizing), tokenizing, memory),
             read_ahead: ByteLimit::new(bytes_max),
             message_bytes_max: settings.message_bytes(),
             stream_bytes_max: bytes_max / 8,
@@ -132,7 +144,8 @@ impl QueryAdmissionControl {
     /// lose their deadlines there.
     pub(crate) fn note_read_ahead_full(&self) {
         self.queries.note_overflow();
-        self.large_prompts.note_overflow();
+        self.long_messages.note_overflow();
+        self.large_prompts.queue.note_overflow();
     }
 
     /// Queues a query whose message has been read.
@@ -150,44 +163,47 @@ impl QueryAdmissionControl {
         reservation: Reservation,
         arrival: QueryArrival,
     ) -> Result<QueuedQuery, OverloadCause> {
-        // Such a message nearly always has a large prompt, and need not be parsed to be refused.
-        if reservation.bytes() > INLINE_BYTES {
-            self.large_prompts.refuse_if_full(reservation.lane())?;
-        }
-        self.queries.join(reservation, arrival).map(QueuedQuery)
+        let bytes = reservation.bytes();
+        let queue = if bytes > SHORT_MESSAGE_BYTES {
+            // Such a message nearly always has a large prompt, and need not be parsed to be refused.
+            self.large_prompts
+                .queue
+                .refuse_if_full(reservation.lane())?;
+            &self.long_messages
+        } else {
+            &self.queries
+        };
+
+        let place = queue.join(reservation, arrival)?;
+        Ok(QueuedQuery { place, bytes })
     }
 
     /// Notes that an impatient large prompt has found its share of `scorer.in_flight` taken.
     pub(crate) fn note_large_prompts_full(&self) {
-        self.large_prompts.note_overflow();
+        self.large_prompts.queue.note_overflow();
     }
 
-    /// Waits for a slot to score a large prompt on a blocking thread.
+    /// Waits for a slot and for memory to score a large prompt on a blocking thread.
     pub(crate) async fn admit_large_prompt(
         &self,
-        bytes: usize,
+        size: PromptSize,
         arrival: QueryArrival,
-    ) -> Result<ThreadPermit, OverloadCause> {
-        let reservation = self.large_prompts.bytes.reserve(bytes, arrival.patience)?;
-        let waiting = self
-            .large_prompts
-            .join(reservation, arrival.at_next_queue())?;
-        let slot = waiting.into_slot().await?;
-
-        // Reading the sockets goes first, because the blocking thread competes for the same cores.
-        yield_now().await;
-        Ok(slot)
+    ) -> Result<LargePromptPermit, OverloadCause> {
+        self.large_prompts.admit(size, arrival).await
     }
 }
 
 /// A query in the queue. It must be run or dropped promptly, because it may hold a slot.
-pub(crate) struct QueuedQuery(PendingPermit);
+pub(crate) struct QueuedQuery {
+    place: PendingPermit,
+    bytes: usize,
+}
 
 impl QueuedQuery {
     /// Begins `work` when the query has a slot. The slot is freed as soon as the work ends or waits,
     /// so a query that waits for an engine holds up no other.
     pub(crate) async fn run<F: Future>(self, work: F) -> Result<F::Output, OverloadCause> {
-        let slot = self.0.into_slot().await?;
+        let slot = self.place.into_slot().await?;
         if USED_OF_SLICE.get() >= TIME_SLICE {
             // Tokio resumes this task after it has run all other tasks and polled the sockets.
             yield_now().await;
@@ -196,7 +212,10 @@ impl QueuedQuery {
 
         let mut work = pin!(work);
         let began = Instant::now();
-        let first_poll = futures::poll!(&mut work);
+        let first_poll = poll_fn(|context| {
+            Poll::Ready(read_message(self.bytes, || work.as_mut().poll(context)))
+        })
+        .await;
         USED_OF_SLICE.set(USED_OF_SLICE.get() + began.elapsed());
         drop(slot);
 

@@ -106,6 +106,10 @@ impl From<OverloadCause> for Failure {
 }
 
 impl ScoreError {
+    pub(crate) fn is_over_budget(&self) -> bool {
+        matches!(self, Self::Prompt(error) if error.is_over_budget())
+    }
+
     /// Whether the prompt may be readable once an engine has published, or a tokenizer has loaded.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(

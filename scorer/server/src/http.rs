@@ -2,7 +2,6 @@
 
 mod advice;
 mod answer;
-mod decimals;
 mod dialects;
 mod instances;
 pub mod json;
@@ -10,7 +9,6 @@ mod listing;
 mod record;
 mod score;
 mod state;
-mod token_list;
 
 pub use instances::InstanceNames;
 pub use record::record_route;

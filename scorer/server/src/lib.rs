@@ -69,10 +69,12 @@ mod settings;
 mod silence;
 mod sweeping;
 mod tickets;
+mod token_list;
 mod trust;
 mod unleased;
 mod upper_bound;
 mod view;
+mod workers;
 
 pub use engines::{
     AdapterPaths, Engines, OTHER_HITS, PoolMembership, Probe, TokenizeError, adapter_paths,

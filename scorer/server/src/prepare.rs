@@ -3,7 +3,7 @@
 
 use proto_api::{Input, ScoreQuery};
 use proto_model::PromptExtras;
-use scorer_prompt::Engine;
+use scorer_prompt::{Budget, Engine};
 
 use crate::engines::Rendering;
 use crate::error::ScoreError;
@@ -19,6 +19,7 @@ pub(crate) fn prepare(
     input: Input,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
+    budget: &Budget,
     unread: &mut Option<Input>,
 ) -> Result<(ResolvedModelNames, Engine, PreparedPrompt), ScoreError> {
     *unread = input.is_body().then(|| input.clone());
@@ -27,7 +28,10 @@ pub(crate) fn prepare(
     }
 
     let selects_adapter = !matches!(input, Input::Responses(_));
-    let parsed = resolver.models.prompts().parse(input, &query.document)?;
+    let parsed = resolver
+        .models
+        .prompts()
+        .parse(input, &query.document, budget)?;
     let target =
         match ResolvedModelNames::of_query(resolver, query, rendering, &parsed, selects_adapter) {
             Ok(target) => target,
@@ -61,7 +65,7 @@ pub(crate) fn prepare(
     let mut prepared = resolver
         .models
         .prompts()
-        .prepare(&target.model, rules, parsed, extras)
+        .prepare(&target.model, rules, parsed, extras, budget)
         .map_err(|error| match &*unread {
             // A chat's members are read only here, by the engine's rules.
             Some(Input::Chat(body) | Input::Responses(body) | Input::Messages(body)) => {
@@ -87,6 +91,7 @@ pub(crate) fn read_again(
         query.input.clone(),
         query,
         rendering.as_ref(),
+        &Budget::Unlimited,
         &mut None,
     )?;
     Ok(ResolvedPrompt { target, prepared })

@@ -1,13 +1,14 @@
 //! Resolves the name of a request's model to a base model and an adapter.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
-use proto_api::{Input, ScoreQuery};
+use proto_api::{Input, ScoreQuery, read_message};
 use proto_model::{Extras, KeySpace, Lora};
-use scorer_prompt::Engine;
+use scorer_prompt::{Engine, to_standard_json};
 use scorer_replica::Replicas;
-use serde::Deserialize;
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 
 use crate::engines::{Engines, ModelEngineGroup, Rendering};
 use crate::error::ScoreError;
@@ -394,24 +395,42 @@ pub(crate) fn only<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a s
 }
 
 pub(crate) fn model_in_body(input: &Input) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Body {
-        model: String,
-    }
+    let model_in = |body: &[u8]| {
+        let mut json = serde_json::Deserializer::from_slice(body);
+        json.deserialize_map(LastModel).ok()?
+    };
 
     match input {
         Input::Chat(body)
         | Input::Completion(body)
         | Input::Responses(body)
-        | Input::Messages(body) => match serde_json::from_slice::<Body>(body) {
-            Ok(body) => Some(body.model),
-            // Engines also read bodies that this faster parser refuses.
-            Err(_) => Some(
-                scorer_prompt::parse_json(body).ok()?["model"]
-                    .as_str()?
-                    .to_owned(),
-            ),
-        },
+        | Input::Messages(body) => read_message(body.len(), || {
+            // Engines also read what only Python takes for JSON.
+            model_in(body).or_else(|| model_in(&to_standard_json(body)?))
+        }),
         Input::Text(_) | Input::Tokens(_) | Input::Keys(_) => None,
+    }
+}
+
+/// Reads the member `model`, and builds no other value. Of two the last counts, as in engines.
+struct LastModel;
+
+impl<'de> Visitor<'de> for LastModel {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        let mut model = None;
+        while let Some(name) = members.next_key::<String>()? {
+            if name == "model" {
+                model = members.next_value()?;
+            } else {
+                members.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(model)
     }
 }

@@ -1,7 +1,6 @@
 //! Scoring for many callers: limits, threads, deadlines, metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -16,19 +15,19 @@ use proto_api::{
     DecisionCounter, Failure, FailureKind, Input, InvalidQuery, ReplicaState, ScoreQuery,
 };
 use scorer_analytics::{Decisions, EngineCounterIncrease, Savings, register_savings};
-use scorer_prompt::LibraryError;
+use scorer_prompt::{Budget, LibraryError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::admission::{INLINE_BYTES, Patience, QueryAdmissionControl, QueryArrival};
+use crate::admission::{Patience, QueryAdmissionControl, QueryArrival};
 use crate::collectors;
 use crate::compat::ReadingRelay;
 use crate::engine_tokens::{
     EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer, TokenizeBudget, compare_tokens,
 };
 use crate::engines::{Engines, Rendering, follow_engines};
-use crate::error::{OverloadCause, ScoreError};
+use crate::error::ScoreError;
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
@@ -42,10 +41,7 @@ use crate::scoring::{
 use crate::settings::ScorerSettings;
 use crate::tickets;
 use crate::view::IndexReadView;
-
-/// The longest list of tokens or keys that is scored on the caller's thread: about a millisecond of
-/// hashing.
-const INLINE_LENGTH: usize = 16 * 1024;
+use crate::workers::{Workers, is_short, large_size};
 
 /// Queries with at least this timeout wait for a model that is loading. Others fail at once, so
 /// that the caller keeps its time for a fallback.
@@ -433,10 +429,10 @@ impl Scorer {
             what: "queries",
             limit: self.settings.in_flight,
         };
-        let _permit = match (limits.arrival.patience, large_bytes(&query.input)) {
-            // A batch job with many threads would take all permits. Its bytes are limited instead.
-            (Patience::Patient, Some(_)) => None,
-            _ => Some(self.in_flight.try_acquire().map_err(busy)?),
+        let _permit = match limits.arrival.patience {
+            // A batch job with many threads would take all permits. Each of its waits has a limit instead.
+            Patience::Patient => None,
+            Patience::Impatient => Some(self.in_flight.try_acquire().map_err(busy)?),
         };
         let _counted = self.metrics.began();
         self.engines().resolve_aliases(&mut query.candidates)?;
@@ -632,21 +628,16 @@ impl Scorer {
         arrival: QueryArrival,
     ) -> Option<Result<UnencodedScoreResponse, ScoreError>> {
         let api = input.kind();
-        let large_bytes = large_bytes(&input);
+        let large_size = large_size(&input);
         let prompt = engine_query
             .tokenize(input, &self.engine_budget, max_wait)
             .await?;
 
-        let scored = self.run(
-            query,
-            rendering,
-            large_bytes,
-            arrival,
-            move |scoring, query, rendering| {
-                scoring.score_engine_tokens(query, rendering, api, prompt)
-            },
-        );
-        Some(scored.await)
+        let scoring = Arc::clone(&self.scoring);
+        let query = Arc::clone(query);
+        let rendering = rendering.cloned();
+        let score = move || scoring.score_engine_tokens(&query, rendering.as_ref(), api, prompt);
+        Some(self.workers(arrival).score_tokens(large_size, score).await)
     }
 
     /// Waits for the model if `result` failed for lack of its tokenizer. Returns `false` if the
@@ -683,86 +674,22 @@ impl Scorer {
         input: Input,
         limits: WaitLimits<'_>,
     ) -> Result<UnencodedScoreResponse, ScoreError> {
-        let scored = self.run(
-            query,
-            rendering,
-            large_bytes(&input),
-            limits.arrival,
-            |scoring, query, rendering| scoring.score_within(query, rendering, input),
-        );
-        scored.await
-    }
-
-    /// Scores on this thread, or on a blocking thread if the prompt is large.
-    async fn run<F>(
-        &self,
-        query: &Arc<ScoreQuery>,
-        rendering: Option<&Rendering>,
-        large_bytes: Option<usize>,
-        arrival: QueryArrival,
-        score: F,
-    ) -> Result<UnencodedScoreResponse, ScoreError>
-    where
-        F: FnOnce(
-                &Scoring,
-                &ScoreQuery,
-                Option<&Rendering>,
-            ) -> Result<UnencodedScoreResponse, ScoreError>
-            + Send
-            + 'static,
-    {
-        let Some(bytes) = large_bytes else {
-            let score = || score(&self.scoring, query, rendering);
-            return catch_unwind(AssertUnwindSafe(score)).unwrap_or_else(|_| {
-                self.metrics.panicked();
-                Err(ScoreError::WorkerLost)
-            });
-        };
-
-        let kept_for_small_prompts = self.settings.in_flight / 8;
-        let is_full = self.in_flight.available_permits() < kept_for_small_prompts;
-        if is_full && arrival.patience == Patience::Impatient {
-            self.admission.note_large_prompts_full();
-            return Err(OverloadCause::Cpu.into());
-        }
-        let slot = self.admission.admit_large_prompt(bytes, arrival).await?;
-
         let scoring = Arc::clone(&self.scoring);
         let query = Arc::clone(query);
         let rendering = rendering.cloned();
-        let span = tracing::Span::current();
-        let work = move || {
-            // The slot is held until the work ends, even if the caller has left. Otherwise
-            // cancelled queries would exceed the limit.
-            let _slot = slot;
-            span.in_scope(|| score(&scoring, &query, rendering.as_ref()))
+        let score = move |input, budget: &Budget| {
+            scoring.score_within(&query, rendering.as_ref(), input, budget)
         };
-
-        tokio::task::spawn_blocking(work).await.map_err(|error| {
-            if error.is_panic() {
-                self.metrics.panicked();
-            }
-            ScoreError::WorkerLost
-        })?
+        self.workers(limits.arrival).score_input(input, score).await
     }
-}
 
-/// The size of a prompt that would block its thread for too long. `None` for a smaller one.
-fn large_bytes(input: &Input) -> Option<usize> {
-    match input {
-        _ if is_short(input) => None,
-        Input::Tokens(ids) => Some(size_of_val(&ids[..])),
-        Input::Keys(keys) => Some(size_of_val(&keys.values[..])),
-        _ => input.text_bytes().filter(|bytes| *bytes > INLINE_BYTES),
-    }
-}
-
-/// Whether scoring the input takes less time than handing it to another thread.
-fn is_short(input: &Input) -> bool {
-    match input {
-        Input::Tokens(ids) => ids.len() <= INLINE_LENGTH,
-        Input::Keys(keys) => keys.values.len() <= INLINE_LENGTH,
-        Input::Text(text) => text.is_empty(),
-        Input::Chat(_) | Input::Completion(_) | Input::Responses(_) | Input::Messages(_) => false,
+    fn workers(&self, arrival: QueryArrival) -> Workers<'_> {
+        Workers {
+            admission: &self.admission,
+            metrics: &self.metrics,
+            in_flight: &self.in_flight,
+            in_flight_max: self.settings.in_flight,
+            arrival,
+        }
     }
 }

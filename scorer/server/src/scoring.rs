@@ -32,7 +32,7 @@ use std::sync::Arc;
 use proto_api::v1::{ListEndpointsResponse, ScoreResponse};
 use proto_api::{Failure, Input, ScoreQuery};
 use proto_model::{Holder, Medium};
-use scorer_prompt::LibraryError;
+use scorer_prompt::{Budget, LibraryError};
 use scorer_replica::{KnownPublisher, Replicas};
 
 use crate::candidates::CandidateSet;
@@ -185,13 +185,13 @@ impl Scoring {
     ) -> Result<UnencodedScoreResponse, ScoreError> {
         let renderings = renderings_for(&self.resolver, query, &input);
         if renderings.is_empty() {
-            return self.score_within(query, None, input);
+            return self.score_within(query, None, input, &Budget::Unlimited);
         }
 
         let results = renderings.iter().map(|rendering| {
             (
                 rendering,
-                self.score_within(query, Some(rendering), input.clone()),
+                self.score_within(query, Some(rendering), input.clone(), &Budget::Unlimited),
             )
         });
         merge_renderings(query, results)
@@ -203,6 +203,7 @@ impl Scoring {
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         input: Input,
+        budget: &Budget,
     ) -> Result<UnencodedScoreResponse, ScoreError> {
         if !self.replicas().any_complete() {
             return Err(ScoreError::NotReady);
@@ -213,13 +214,13 @@ impl Scoring {
                 replicas: self.replicas(),
                 weights: &self.weights,
             };
-            return estimator.estimate(input, query, estimation);
+            return estimator.estimate(input, query, estimation, budget);
         }
 
         let api = input.kind();
         let is_rendered = input.text_bytes().is_some();
         let mut unread = None;
-        let result = prepare(&self.resolver, input, query, rendering, &mut unread);
+        let result = prepare(&self.resolver, input, query, rendering, budget, &mut unread);
         if let Some(input) = unread
             && result.as_ref().is_err_and(ScoreError::is_temporary)
         {
@@ -280,6 +281,7 @@ impl Scoring {
 
         // Nothing proves that a caller's hashes belong to one prompt, so they must not reach the store.
         if !keys::are_engine_hashes(&prepared) {
+            prepared.detach_from_caller();
             self.inbox
                 .push(SeenPrompt::Read(ResolvedPrompt { target, prepared }));
         }

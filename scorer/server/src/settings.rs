@@ -28,10 +28,10 @@ pub struct ScorerSettings {
     /// then carry a warning. Default: 1/4 of memory.
     pub index_memory: Option<ByteSize>,
     /// The maximum number of queries that have been parsed and have no answer yet. Further queries
-    /// are rejected with `RESOURCE_EXHAUSTED`. The large prompts of batch jobs do not count. More
+    /// are rejected with `RESOURCE_EXHAUSTED`. The queries of batch jobs do not count. More
     /// waiting queries than this are a sign of [overload](api/score.md#overload).
     pub in_flight: usize,
-    /// The maximum number of large prompts, of more than 256 KiB or 16,384 token IDs, that are
+    /// The maximum number of [large prompts](api/score.md#large-and-costly-prompts) that are
     /// scored concurrently. Further ones wait. `0` means one for each CPU core.
     pub tokenizing: usize,
     /// The memory for [caching the tokens](sizing.md#the-token-cache) of recent prompts, for all models

@@ -22,8 +22,10 @@ const DEPTH_MAX: usize = 128;
 
 const MODEL_BYTES_MAX: usize = 512;
 
-/// A scorer parses a longer body itself, on a thread that may block.
+/// A scorer parses a longer body itself, on a thread that may block. So it does with a body of more
+/// values, which could take 180 times its size.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
+const DOCUMENT_VALUES_MAX: usize = 16_384;
 
 /// The top-level members that a decision reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +132,7 @@ pub struct BodyFields {
     pub turns: Vec<ChatMessageSpan>,
     /// Where the objects and lists within the members end, such as tools and messages.
     pub item_ends: Vec<usize>,
-    /// The parsed body, for a scorer of this process. Empty if it was not asked for or is too long.
+    /// The parsed body, for a scorer of this process. Empty if it was not asked for or is too large.
     pub document: Document,
 }
 
@@ -237,7 +239,8 @@ impl BodyFields {
         }
 
         let scanned = scan::scan(bytes)?;
-        let members = if keeps_document && text.len() <= DOCUMENT_BYTES_MAX {
+        let is_small = text.len() <= DOCUMENT_BYTES_MAX && scanned.values <= DOCUMENT_VALUES_MAX;
+        let members = if keeps_document && is_small {
             // A lone surrogate is valid JSON, but fits no document.
             MemberSpans::of(text, true).or_else(|_| MemberSpans::of(text, false))
         } else {

@@ -9,6 +9,11 @@ const KEPT_SECONDS_MIN: f64 = 1.0;
 /// Whether a `keep_alive` unloads the model at once. `json` begins with the field's value: seconds, or
 /// a duration of Go. A negative time keeps the model for ever.
 pub(super) fn unloads_model(json: &[u8]) -> bool {
+    // Ollama refuses these, and parsing them could take a hundred times their size.
+    if json.starts_with(b"[") || json.starts_with(b"{") {
+        return false;
+    }
+
     let seconds = match Value::deserialize(&mut serde_json::Deserializer::from_slice(json)) {
         Ok(Value::Number(seconds)) => seconds.as_f64(),
         Ok(Value::String(duration)) => go_seconds(&duration),

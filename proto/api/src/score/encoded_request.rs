@@ -3,6 +3,7 @@
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::{DecodeError, Message};
 
+use crate::codec::{SCORE, check_lists};
 use crate::failure::{Failure, FailureKind};
 use crate::prost_internals::{DecodeContext, WireType, skip_field};
 use crate::v1::ScoreRequest;
@@ -29,7 +30,10 @@ impl EncodedScoreRequest {
         Ok(decoded.request_id)
     }
 
+    /// Fails with `TooLarge` for a list beyond its limit, and with `InvalidArgument` for bytes that
+    /// are no request.
     pub fn into_decoded(self) -> Result<ScoreRequest, Failure> {
+        check_lists(&self.0, SCORE)?;
         ScoreRequest::decode(self.0).map_err(malformed)
     }
 }

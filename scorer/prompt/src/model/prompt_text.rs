@@ -2,12 +2,14 @@
 
 use std::cmp::Reverse;
 use std::fmt;
+use std::time::{Duration, Instant};
 
 use proto_model::CacheSalt;
 
 use super::tokenizer::Truncation;
 use super::{Model, kimi};
-use crate::prompt::PromptError;
+use crate::budget::Budget;
+use crate::prompt::{PromptError, TokenizeError};
 use crate::read::TokenizeOptions;
 use crate::serving::ModelFamily;
 use crate::token_cache::SegmentKey;
@@ -21,12 +23,17 @@ const BYTES_PER_TOKEN: usize = 5;
 /// Once one in this many bytes of a text was found in the cache, room is made for all its ids.
 const SAMPLED_PART: usize = 16;
 
+/// A shorter text is tokenised whole, however long its thread has been interrupted.
+const UNTIMED_BYTES: usize = 16 << 10;
+
 /// A prompt's text, and the token ids of a prefix of it.
 pub struct PartlyTokenizedPrompt {
     text: String,
     /// Bytes of the text whose ids are known.
     read: usize,
     ids: Vec<u32>,
+    /// See [`Cut::surplus_ids`](super::pieces::Cut::surplus_ids).
+    surplus_ids: usize,
     segment: Segment,
     /// Byte offsets that no token may span, in descending order.
     cuts: Vec<usize>,
@@ -39,6 +46,8 @@ pub struct PartlyTokenizedPrompt {
     /// Whether a multimodal item follows the text.
     until_multimodal: bool,
     complete: bool,
+    /// The time that the tokenizer has taken so far.
+    tokenizing: Duration,
 }
 
 /// The segment that is being tokenised; see [`crate::token_cache`].
@@ -73,6 +82,7 @@ impl PartlyTokenizedPrompt {
         Self {
             text: String::new(),
             read: 0,
+            surplus_ids: 0,
             ids,
             segment: Segment::default(),
             cuts: Vec::new(),
@@ -82,6 +92,7 @@ impl PartlyTokenizedPrompt {
             is_truncated: false,
             until_multimodal: false,
             complete: true,
+            tokenizing: Duration::ZERO,
         }
     }
 
@@ -203,6 +214,7 @@ impl Model {
         let prompt = PartlyTokenizedPrompt {
             text,
             read: 0,
+            surplus_ids: 0,
             segment: Segment {
                 key: self.tokenizer.segment_keys.start(salt),
                 end: 0,
@@ -216,6 +228,7 @@ impl Model {
             is_truncated: false,
             until_multimodal: false,
             complete: false,
+            tokenizing: Duration::ZERO,
         };
         Ok(prompt.cut_at(cuts))
     }
@@ -226,6 +239,7 @@ impl Model {
         &self,
         prompt: &mut PartlyTokenizedPrompt,
         tokens: usize,
+        budget: &Budget,
     ) -> Result<(), PromptError> {
         if prompt.complete {
             return Ok(());
@@ -246,25 +260,48 @@ impl Model {
                 return Ok(());
             }
 
-            let before_multimodal = prompt.is_before_multimodal();
-            let bytes = missing.saturating_mul(BYTES_PER_TOKEN).max(SEGMENT_BYTES);
-            let text = &prompt.text[prompt.read..prompt.segment.end];
-            let read = self
-                .tokenizer
-                .encode_start(text, bytes, before_multimodal, &mut prompt.ids);
-            prompt.read += read.map_err(|reason| PromptError::Tokenizer {
-                model: self.name.clone(),
-                reason,
-            })?;
-
-            // The ids of a segment before a multimodal item are incomplete, and so are not cached.
-            if prompt.read == prompt.segment.end && !before_multimodal {
-                let Segment { key, first, .. } = prompt.segment;
-                self.token_cache.insert(key, &prompt.ids[first..]);
-            }
+            self.read_step(prompt, missing, budget)
+                .map_err(|error| PromptError::Tokenizer {
+                    model: self.name.clone(),
+                    error,
+                })?;
         }
 
         prompt.finish();
+        Ok(())
+    }
+
+    /// Tokenises about `tokens` further ids of the current segment, and caches it if it ends.
+    fn read_step(
+        &self,
+        prompt: &mut PartlyTokenizedPrompt,
+        tokens: usize,
+        budget: &Budget,
+    ) -> Result<(), TokenizeError> {
+        if prompt.read >= UNTIMED_BYTES {
+            budget.check_tokenizing(prompt.tokenizing)?;
+        }
+
+        let before_multimodal = prompt.is_before_multimodal();
+        let bytes = tokens.saturating_mul(BYTES_PER_TOKEN).max(SEGMENT_BYTES);
+        let text = &prompt.text[prompt.read..prompt.segment.end];
+        let known = prompt.ids.len();
+        let began = Instant::now();
+        let cut =
+            self.tokenizer
+                .encode_start(text, bytes, before_multimodal, budget, &mut prompt.ids)?;
+        prompt.tokenizing += began.elapsed();
+
+        let surplus_end = prompt.ids.len().min(known + prompt.surplus_ids);
+        prompt.ids.drain(known..surplus_end);
+        prompt.read += cut.offset;
+        prompt.surplus_ids = cut.surplus_ids;
+
+        // The ids of a segment before a multimodal item are incomplete, and so are not cached.
+        if prompt.read == prompt.segment.end && !before_multimodal {
+            let Segment { key, first, .. } = prompt.segment;
+            self.token_cache.insert(key, &prompt.ids[first..]);
+        }
         Ok(())
     }
 

@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::tokenizer_config::templates;
 use super::{LoadError, ModelFiles, TokenizerConfig};
 use crate::engine::Engine;
-use crate::harmony;
 use crate::render::Template;
 use crate::serving::ServingSettings;
 
@@ -136,11 +135,6 @@ fn text(content: &[u8], file: &str) -> Result<String, LoadError> {
         .map_err(|_| LoadError::NotText {
             file: file.to_owned(),
         })
-}
-
-/// The built-in template for gpt-oss, which replaces the model's own.
-pub(super) fn harmony(options: &ServingSettings) -> Result<Template, LoadError> {
-    compile("harmony.jinja", "default", harmony::TEMPLATE, options)
 }
 
 fn compile(

@@ -16,9 +16,12 @@ use tokenizers::pipeline::{
 use tokenizers::pre_tokenizers::SplitPattern;
 use tokenizers::{EncodeOptions, SplitDelimiterBehavior, Tokenizer};
 
+use super::pieces::{Cut, PIECE_BYTES, WHOLE_BYTES_MAX};
 use super::tokenizer_config::Token;
 use super::{LoadError, ModelFiles, SpecialTokens, TokenizerConfig};
+use crate::budget::Budget;
 use crate::engine::Engine;
+use crate::prompt::TokenizeError;
 use crate::token_cache::SegmentHasher;
 
 /// Classes that prepend the `bos_token` by default.
@@ -27,6 +30,8 @@ const CLASSES_WITH_BOS: [&str; 3] = ["LlamaTokenizer", "CodeLlamaTokenizer", "Ge
 pub(super) struct ModelTokenizer {
     inner: Tokenizer,
     cuts: SafeTextSplitRule,
+    /// Whether a pattern may read far beyond its match, as for digits in groups of thousands.
+    pub(super) looks_ahead: bool,
     /// The ids before and after a text with `add_special_tokens`.
     around: [Vec<u32>; 2],
     /// The same as `tokenizer_config.json` has them, which `transformers` 5 ignores.
@@ -86,6 +91,7 @@ impl ModelTokenizer {
             [&single.prefix, &single.suffix].map(|run| run.iter().map(|(id, _)| id.id()).collect());
         Ok(Self {
             cuts: SafeTextSplitRule::of(&inner),
+            looks_ahead: has_lookahead(inner.get_pre_tokenizer()),
             inner,
             around,
             configured_around: None,
@@ -104,6 +110,11 @@ impl ModelTokenizer {
             Some(configured) if !engine.has_transformers_5() => configured,
             _ => &self.around,
         }
+    }
+
+    /// Whether the tokenizer's rules allow a cut between any two pre-tokens.
+    pub(super) fn cuts_anywhere(&self) -> bool {
+        self.cuts == SafeTextSplitRule::Anywhere
     }
 
     pub(super) fn is_added_token(&self, token: &str) -> bool {
@@ -141,25 +152,31 @@ impl ModelTokenizer {
         Ok(ids.into_iter().map(u32::from).collect())
     }
 
-    /// Appends the ids of a prefix of `text`, and returns the prefix's length.
+    /// Appends the ids of a prefix of `text`, and returns where that prefix ends.
     ///
-    /// The prefix has `bytes` or slightly fewer. It is longer if that would be only two pre-tokens,
-    /// and is the whole text if the tokenizer allows no such cut. With `before_multimodal`, only ids
-    /// that the following multimodal item cannot change are appended.
+    /// The prefix has `bytes` or slightly fewer. It is longer if that would be only two pre-tokens, or
+    /// if the tokenizer allows no such cut, but never longer than [`WHOLE_BYTES_MAX`]. With
+    /// `before_multimodal`, only ids that the following multimodal item cannot change are appended.
     pub(super) fn encode_start(
         &self,
         text: &str,
         mut bytes: usize,
         before_multimodal: bool,
+        budget: &Budget,
         ids: &mut Vec<u32>,
-    ) -> Result<usize, String> {
-        while self.cuts == SafeTextSplitRule::Anywhere && (bytes < text.len() || before_multimodal)
+    ) -> Result<Cut, TokenizeError> {
+        let encode = |text: &str| self.encode_within(text, budget);
+
+        while self.cuts_anywhere()
+            && (bytes < text.len() || before_multimodal)
+            && (bytes <= PIECE_BYTES || text.len() <= WHOLE_BYTES_MAX)
         {
-            if let Some((last, end)) = self.last_pre_tokens(text, bytes)? {
-                ids.extend(self.encode(&text[..end])?);
-                let last_ids = self.encode(&text[last..end])?.len();
+            let last_pre_tokens = self.last_pre_tokens(text, bytes);
+            if let Some((last, end)) = last_pre_tokens.map_err(TokenizeError::Library)? {
+                ids.extend(encode(&text[..end])?);
+                let last_ids = encode(&text[last..end])?.len();
                 ids.truncate(ids.len() - last_ids);
-                return Ok(last);
+                return Ok(Cut::at(last));
             }
             if bytes >= text.len() {
                 break;
@@ -167,11 +184,14 @@ impl ModelTokenizer {
             bytes *= 2;
         }
 
+        if text.len() > WHOLE_BYTES_MAX {
+            return self.encode_piece(text, budget, ids);
+        }
         if before_multimodal {
             // A multimodal placeholder begins with a special token, punctuation or a word. Only the ids
             // that are the same before a `<` and before a letter are certain.
-            let before_sign = self.encode(&format!("{text}<"))?;
-            let before_letter = self.encode(&format!("{text}a"))?;
+            let before_sign = encode(&format!("{text}<"))?;
+            let before_letter = encode(&format!("{text}a"))?;
             let pairs = before_sign.into_iter().zip(before_letter);
             ids.extend(
                 pairs
@@ -179,18 +199,18 @@ impl ModelTokenizer {
                     .map(|(id, _)| id),
             );
         } else {
-            ids.extend(self.encode(text)?);
+            ids.extend(encode(text)?);
         }
-        Ok(text.len())
+        Ok(Cut::at(text.len()))
     }
 
     /// The byte range of the last two pre-tokens within the first `bytes`; `None` if none precedes
     /// them. Later text may merge both: `we` and `'l`, or a line feed and an indentation.
     fn last_pre_tokens(&self, text: &str, bytes: usize) -> Result<Option<(usize, usize)>, String> {
-        let end = boundary(text, bytes);
+        let end = text.floor_char_boundary(bytes);
 
         // Added tokens are not pre-tokenised, and one may extend beyond `end`.
-        let window = &text[..boundary(text, end + LONGEST_TOKEN)];
+        let window = &text[..text.floor_char_boundary(end + LONGEST_TOKEN)];
         let mut plain_start = 0;
         for normalized in [false, true] {
             while let Some((start, after)) = self.added_token(window, plain_start, normalized)
@@ -259,16 +279,8 @@ impl ModelTokenizer {
     }
 }
 
-/// The length limit of added tokens, in bytes. Tokenizers with longer ones never cut a text.
-const LONGEST_TOKEN: usize = 1024;
-
-/// The last character boundary at or before `limit`.
-fn boundary(text: &str, limit: usize) -> usize {
-    (0..=limit.min(text.len()))
-        .rev()
-        .find(|offset| text.is_char_boundary(*offset))
-        .unwrap_or(0)
-}
+/// The length limit of added tokens, in bytes. With longer ones, a text is one segment.
+pub(super) const LONGEST_TOKEN: usize = 1024;
 
 /// Where a text can be cut without changing an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -428,6 +440,17 @@ fn has_short_lookahead(pre_tokenizer: &PreTokenizer) -> bool {
         Some([only]) => is_known_pattern(only),
         Some(several) => several == DEEPSEEK,
         None => false,
+    }
+}
+
+/// Common patterns have only a negative lookahead, of one character.
+fn has_lookahead(pre_tokenizer: &PreTokenizer) -> bool {
+    match pre_tokenizer {
+        PreTokenizer::Sequence(sequence) => sequence.pre_tokenizers().iter().any(has_lookahead),
+        PreTokenizer::Split(split) => {
+            matches!(&split.pattern, SplitPattern::Regex(regex) if regex.pattern.contains("(?="))
+        }
+        _ => false,
     }
 }
 

@@ -25,6 +25,7 @@ pub struct PartlyParsedChatBody {
     model: Option<String>,
     salt: Option<CacheSalt>,
     rest: ObjectFields<'static>,
+    bytes: usize,
     limits: RequestLimits,
 }
 
@@ -51,12 +52,14 @@ impl PartlyParsedChatBody {
         body: Body<'_>,
         limits: &RequestLimits,
     ) -> Result<Self, BodyError> {
+        let bytes = body.bytes.len();
         let mut fields = ObjectFields::of_body(body, limits)?;
         Ok(Self {
             interface,
             model: fields.string("model")?,
             salt: fields.salt()?,
             rest: fields,
+            bytes,
             limits: *limits,
         })
     }
@@ -91,9 +94,10 @@ impl PartlyParsedChatBody {
         let model = self.model.clone();
         let salt = self.salt.clone();
         let limits = self.limits;
+        let bytes = self.bytes;
 
         let (fields, paths) = self.into_fields(engine, sglang)?;
-        let mut chat = ChatRequest::from_fields(fields, &paths, &limits)?;
+        let mut chat = ChatRequest::from_fields(fields, &paths, &limits, bytes)?;
         chat.common.model = model;
         chat.common.salt = salt;
         Ok(chat)
@@ -153,13 +157,6 @@ pub(super) struct ChatErrorJsonPaths {
 }
 
 impl ChatErrorJsonPaths {
-    pub(super) fn of_completions() -> Self {
-        Self {
-            interface: ChatApiKind::Completions,
-            messages: Vec::new(),
-        }
-    }
-
     /// Calls `read` with the path of a message.
     pub(super) fn message<T>(&self, index: usize, read: impl FnOnce(Path<'_>) -> T) -> T {
         let name = match self.interface {

@@ -6,7 +6,7 @@ use super::body::ChatErrorJsonPaths;
 use super::fields::{ObjectFields, Path, within};
 use super::message::Message;
 use super::tools::{self, Tool, ToolChoice};
-use super::{BodyError, ChatApiKind, CommonRequestFields, PromptLogprobs};
+use super::{BodyError, ChatApiKind, CommonRequestFields, PartlyParsedChatBody, PromptLogprobs};
 use crate::limits::RequestLimits;
 
 /// A `/v1/chat/completions` body, as far as it decides the prompt.
@@ -18,6 +18,8 @@ pub struct ChatRequest {
     pub(crate) template: Option<Result<String, BodyError>>,
     /// See [`ObjectFields::forwarded_ids`].
     pub(crate) forwarded_ids: Option<Vec<u32>>,
+    /// The size of the client's body, which limits that of the prompt's text.
+    pub(crate) body_bytes: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -109,14 +111,14 @@ impl ChatTemplateFields {
 
 impl ChatRequest {
     pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, BodyError> {
-        let fields = ObjectFields::of_body(body.into(), limits)?;
-        Self::from_fields(fields, &ChatErrorJsonPaths::of_completions(), limits)
+        PartlyParsedChatBody::read(ChatApiKind::Completions, body, limits)?.into_chat()
     }
 
     pub(super) fn from_fields(
         mut fields: ObjectFields<'_>,
         paths: &ChatErrorJsonPaths,
         limits: &RequestLimits,
+        body_bytes: usize,
     ) -> Result<Self, BodyError> {
         let forwarded_ids = fields.forwarded_ids(limits)?;
         let common = fields.common(false)?;
@@ -146,6 +148,7 @@ impl ChatRequest {
             },
             template,
             forwarded_ids,
+            body_bytes,
         })
     }
 

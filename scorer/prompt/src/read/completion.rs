@@ -64,6 +64,10 @@ impl CompletionRequest {
         &self.prompts
     }
 
+    pub fn prompts_mut(&mut self) -> &mut [CompletionPrompt] {
+        &mut self.prompts
+    }
+
     /// The first prompt, and the text that is to follow the answer.
     pub fn into_first_prompt(self) -> (CompletionPrompt, Option<String>) {
         let first = self

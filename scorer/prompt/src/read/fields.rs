@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::{
     Body, BodyError, CommonRequestFields, PromptLogprobs, REUSE_LIMIT_FIELD, TokenizeOptions,
-    TruncationTarget,
+    TruncationTarget, density,
 };
 use crate::json;
 use crate::limits::RequestLimits;
@@ -32,6 +32,8 @@ impl<'a> ObjectFields<'a> {
                 limit: limits.body_bytes,
             });
         }
+
+        density::check(body.bytes, body.budget)?;
 
         let parsed = match body.document {
             Some(document) => Ok(json::exact(Value::Object(document), body.bytes)),

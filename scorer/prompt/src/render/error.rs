@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use minijinja::ErrorKind;
 
+use crate::budget::OverBudget;
+
 /// A template's source cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("chat template, line {line}: {reason}")]
@@ -32,8 +34,13 @@ pub enum RenderError {
         "the chat template needs more than its limit of {limit} steps; shorten the conversation, or send its token IDs"
     )]
     OutOfFuel { limit: u64 },
-    #[error("the rendered prompt exceeds {limit} bytes; shorten the conversation")]
+    #[error(
+        "the rendered prompt exceeds {limit} bytes, which is the limit for a body of this size; \
+         send its token IDs"
+    )]
     TooLong { limit: usize },
+    #[error(transparent)]
+    OverBudget(#[from] OverBudget),
     #[error("continue_final_message cannot be followed: {reason}")]
     NothingToContinue { reason: &'static str },
     #[error("chat template, line {line}: {reason}")]
@@ -51,6 +58,13 @@ pub(super) fn invalid(reason: impl Into<Cow<'static, str>>) -> minijinja::Error 
 pub(super) struct TemplateException(pub(super) String);
 
 impl RenderError {
+    pub(crate) fn check_length(bytes: usize, limit: usize) -> Result<(), Self> {
+        if bytes > limit {
+            return Err(Self::TooLong { limit });
+        }
+        Ok(())
+    }
+
     pub(super) fn from_jinja(error: &minijinja::Error, fuel: u64) -> Self {
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
         while let Some(current) = cause {
@@ -58,6 +72,9 @@ impl RenderError {
                 return Self::Refused {
                     message: message.clone(),
                 };
+            }
+            if let Some(own) = current.downcast_ref::<Self>() {
+                return own.clone();
             }
             if is_out_of_fuel(current) {
                 return Self::OutOfFuel { limit: fuel };

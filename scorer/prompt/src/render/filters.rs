@@ -5,7 +5,7 @@ use minijinja::{Environment, Error, ErrorKind, Value, filters};
 
 use super::error::invalid;
 use super::python::{self, argument, value_argument};
-use super::syntax::operators;
+use super::syntax::{assignments, operators};
 use super::{bounds, tojson};
 
 pub(super) fn install(environment: &mut Environment<'static>) {
@@ -56,6 +56,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
 
     bounds::install(environment);
     operators::install(environment);
+    assignments::install(environment);
 
     // Python's line breaking is not reproduced, and an error is better than a wrong prompt.
     environment.remove_filter("pprint");

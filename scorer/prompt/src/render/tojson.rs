@@ -4,10 +4,11 @@
 use std::fmt::Write as _;
 
 use minijinja::value::{Kwargs, Rest, ValueKind};
-use minijinja::{Error, Value};
+use minijinja::{Error, State, Value};
 
-use super::error::invalid;
+use super::error::{RenderError, invalid};
 use super::python::{check_growth, value_argument, write_float};
+use super::{RenderAllowance, bounds};
 use crate::values::HugeInteger;
 
 /// `json.dumps`' settings.
@@ -17,10 +18,39 @@ struct JsonDumpsOptions {
     item_separator: String,
     key_separator: String,
     sorted: bool,
+    /// Indentation can make the text hundreds of times as long as the value's own JSON.
+    bytes_max: usize,
+}
+
+/// Arguments of `json.dumps`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum JsonStyle {
+    /// The defaults.
+    Ascii,
+    /// Without spaces, and with all characters as they are.
+    Compact,
+}
+
+pub(super) fn dumps(value: &Value, style: JsonStyle) -> Result<String, Error> {
+    let is_ascii = style == JsonStyle::Ascii;
+    let space = if is_ascii { " " } else { "" };
+    let style = JsonDumpsOptions {
+        ascii: is_ascii,
+        indent: None,
+        item_separator: format!(",{space}"),
+        key_separator: format!(":{space}"),
+        sorted: false,
+        bytes_max: bounds::TEXT,
+    };
+
+    let mut out = String::new();
+    write_value(&mut out, value, &style, 0)?;
+    Ok(out)
 }
 
 /// `tojson(ensure_ascii=False, indent=None, separators=None, sort_keys=False)`.
 pub(super) fn tojson(
+    state: &State,
     value: &Value,
     positional: Rest<Value>,
     named: Kwargs,
@@ -43,6 +73,7 @@ pub(super) fn tojson(
         item_separator,
         key_separator,
         sorted,
+        bytes_max: RenderAllowance::of(state).map_or(bounds::TEXT, |allowed| allowed.output_bytes),
     };
     let mut out = String::new();
     write_value(&mut out, value, &style, 0)?;
@@ -89,7 +120,10 @@ fn write_value(
     style: &JsonDumpsOptions,
     depth: usize,
 ) -> Result<(), Error> {
+    RenderError::check_length(out.len(), style.bytes_max)
+        .map_err(|error| invalid("tojson").with_source(error))?;
     check_growth(out, depth)?;
+
     match value.kind() {
         ValueKind::None => out.push_str("null"),
         ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
@@ -186,8 +220,12 @@ fn new_line(out: &mut String, style: &JsonDumpsOptions, depth: usize) {
 }
 
 fn write_text(out: &mut String, text: &str, ascii: bool) {
+    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    let plain_bytes = text.bytes().take_while(|byte| is_plain(*byte)).count();
+
     out.push('"');
-    for c in text.chars() {
+    out.push_str(&text[..plain_bytes]);
+    for c in text[plain_bytes..].chars() {
         match c {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),

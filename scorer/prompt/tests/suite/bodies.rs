@@ -65,8 +65,8 @@ fn cache_salt_may_be_empty_or_a_list_as_in_sglang() {
 fn parsed_document_gets_its_wide_integers_from_the_bodys_bytes() {
     let bytes = br#"{"messages":[],"documents":[{"id":25000000000000000001}]}"#;
     let body = Body {
-        bytes,
         document: serde_json::from_slice(bytes).unwrap(),
+        ..Body::from(&bytes[..])
     };
 
     let read =

@@ -1,6 +1,7 @@
 //! From request bodies to token ids, against recordings of the engines.
 
 mod bodies;
+mod cost;
 mod engines;
 mod families;
 mod golden;

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use scorer_prompt::{
-    ChatRequest, Model, ModelFiles, PromptError, RequestLimits, ServingSettings, TokenizeOptions,
+    Budget, ChatRequest, Model, ModelFiles, PromptError, RequestLimits, ServingSettings,
+    TokenizeOptions,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -102,14 +103,14 @@ fn kimi_and_tekken_token_ids_survive_incremental_and_cached_tokenization() {
             let mut steps = 0;
             while !prompt.is_complete() {
                 let wanted = prompt.ids().len() + 1;
-                model.read(&mut prompt, wanted).unwrap();
+                model.read(&mut prompt, wanted, &Budget::Unlimited).unwrap();
                 steps += 1;
             }
             assert!(steps > 10, "{steps}");
             assert_eq!(prompt.ids(), whole);
 
             let mut cached = model.begin(text, OPTIONS, None).unwrap();
-            model.read(&mut cached, 0).unwrap();
+            model.read(&mut cached, 0, &Budget::Unlimited).unwrap();
             assert_eq!(cached.ids(), whole);
         }
     }

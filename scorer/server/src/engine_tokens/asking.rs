@@ -17,7 +17,8 @@ use proto_api::{Input, PromptExtent, ScoreQuery};
 use proto_model::{CacheSalt, LearningPhase, Lora, PromptExtras};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use tokio::sync::oneshot;
+use scorer_prompt::Budget;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
@@ -38,6 +39,9 @@ use crate::view::IndexReadView;
 /// The answer cache's memory limit and its initial number of entries.
 const CACHE_BYTES: u64 = 64 << 20;
 const CACHE_ENTRIES: usize = 1024;
+
+/// Larger bodies are converted for the engines one at a time, because each may take 50 times its size.
+const LARGE_BODY_BYTES: usize = 256 << 10;
 
 /// Why an engine is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +92,8 @@ pub(crate) struct EngineTokenizer {
     rotation: AtomicUsize,
     cache: Cache<RequestHash, Arc<EngineTokens>, ByteWeighter>,
     seeds: [RandomState; 2],
+    /// See [`LARGE_BODY_BYTES`].
+    large_body: Arc<Semaphore>,
     results: Counters<1>,
 }
 
@@ -113,6 +119,7 @@ impl EngineTokenizer {
             rotation: AtomicUsize::new(0),
             cache: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
             seeds: [RandomState::new(), RandomState::new()],
+            large_body: Arc::new(Semaphore::new(1)),
             results,
         }
     }
@@ -339,10 +346,20 @@ impl EngineTokenizeJob {
 
     /// `None` for a prompt that engines are not asked about.
     pub(super) async fn read(self: &Arc<Self>, input: Input) -> Option<EnginePrompt> {
+        let permit = match input.text_bytes() {
+            Some(bytes) if bytes > LARGE_BODY_BYTES => {
+                let permits = Arc::clone(&self.tokenizer.large_body);
+                Some(permits.acquire_owned().await.ok()?)
+            }
+            _ => None,
+        };
+
         let this = Arc::clone(self);
-        spawn_blocking(move || this.read_blocking(input))
-            .await
-            .ok()?
+        let read = move || {
+            let _permit = permit;
+            this.read_blocking(input)
+        };
+        spawn_blocking(read).await.ok()?
     }
 
     fn read_blocking(&self, input: Input) -> Option<EnginePrompt> {
@@ -350,7 +367,9 @@ impl EngineTokenizeJob {
         let prompts = engines.models.prompts();
         let api = input.kind();
         let bytes = input.text_bytes().unwrap_or(0);
-        let parsed = prompts.parse(input.clone(), &Default::default()).ok()?;
+        let parsed = prompts
+            .parse(input.clone(), &Default::default(), &Budget::Unlimited)
+            .ok()?;
 
         let selects_adapter = !matches!(input, Input::Responses(_));
         let rendering = self.rendering.as_ref();

@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 
 use axum::body::Bytes;
-use proto_api::{Document, Input};
+use proto_api::{Document, Input, read_message};
 use proto_model::{MediaItem, TokenId};
 use scorer_prompt::{
-    ChatApiKind, Engine, PartlyParsedChatBody, REUSE_LIMIT_FIELD, RequestLimits, json_text,
+    Budget, ChatApiKind, Engine, PartlyParsedChatBody, REUSE_LIMIT_FIELD, RequestLimits, json_text,
     parse_json,
 };
 use serde::Deserialize;
@@ -126,7 +126,8 @@ impl RenderRequest {
         // A chat that cannot be read here may be multimodal.
         let mut is_multimodal = render != render_route("completion");
         let readable = Document::new(Some(fields));
-        if let Ok(ParsedInput::Chat(_, chat)) = prompts.parse(Input::Chat(plain.clone()), &readable)
+        if let Ok(ParsedInput::Chat(_, chat)) =
+            prompts.parse(Input::Chat(plain.clone()), &readable, &Budget::Unlimited)
             && let Ok(chat) = chat.into_chat()
         {
             is_multimodal = chat.is_multimodal();
@@ -176,7 +177,7 @@ impl RenderRequest {
         if path != TOKENIZE {
             return self.body.clone();
         }
-        json_text(&self.for_tokenize(engine)).into()
+        read_message(self.plain.len(), || json_text(&self.for_tokenize(engine))).into()
     }
 
     fn for_tokenize(&self, engine: Engine) -> Value {

@@ -16,7 +16,9 @@ use common_server::long_waits::LongWaitLimiter;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto_api::v1::ScoreRequest;
-use proto_api::{EncodedScoreRequest, EncodedScoreResponse, Failure, InvalidQuery, ScoreQuery};
+use proto_api::{
+    EncodedScoreRequest, EncodedScoreResponse, Failure, FailureKind, InvalidQuery, ScoreQuery,
+};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -228,7 +230,13 @@ impl StreamQuery {
         queued: QueuedQuery,
         request: EncodedScoreRequest,
     ) -> Result<EncodedScoreResponse, Failure> {
-        let work = async { Ok(self.score(request.into_decoded()?).await) };
+        let work = async {
+            match request.into_decoded() {
+                Ok(request) => Ok(self.score(request).await),
+                Err(failure) if failure.kind == FailureKind::TooLarge => Ok(self.failed(&failure)),
+                Err(malformed) => Err(malformed),
+            }
+        };
         let work = isolate_panic(self.scorer.metrics(), work);
 
         match queued.run(work).await {

@@ -1,12 +1,16 @@
 //! Advice for the likely first mistakes in the JSON of `Score` and `Pick`, such as an engine's request
 //! that is sent unchanged.
 
-use proto_api::Failure;
+use proto_api::{Failure, FailureKind};
 
 const WHOLE_BODY_ADVICE: &str = r#"if it belongs to an engine's request, send that whole body in one field, as in {"chat": {"messages": [...]}}"#;
 
 /// `failure` is from the JSON parser.
 pub(super) fn with_advice(mut failure: Failure) -> Failure {
+    if failure.kind == FailureKind::TooLarge {
+        return failure;
+    }
+
     let path = failure.field.as_deref().unwrap_or_default();
     let field = match path.split_once("].") {
         Some((list, field)) if list.starts_with("requests[") => field,

@@ -11,15 +11,19 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use common_server::http::error_response;
-use proto_api::{Failure, FailureKind, limits};
-use serde::de::{Error, Visitor};
+use proto_api::{Failure, FailureKind, limits, read_message};
+use serde::de::{Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::advice::with_advice;
-use super::token_list::{self, TokenList};
+use crate::token_list;
 
 /// The most characters of the parser's message that are passed on.
 const DETAIL_CHARS: usize = 500;
+
+/// Stands between the limit and the path within the list, in the parser's message for a [`List`] that is
+/// too long.
+const TOO_MANY: &str = " elements are the limit of list";
 
 /// A request's body, or why it was not received completely.
 pub type ReceivedBody = Result<Bytes, BytesRejection>;
@@ -32,21 +36,23 @@ pub fn read<T>(
     parse: impl Fn(&Bytes, Option<Vec<u32>>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let bytes = received(body)?;
-    if let Some(TokenList { ids, range }) = token_list::find(&bytes, field) {
-        let rest = [&bytes[..range.start], b"null", &bytes[range.end..]].concat();
-        if let Ok(read) = parse(&rest.into(), Some(ids)) {
-            return Ok(read);
+    read_message(bytes.len(), || {
+        if let Some(list) = token_list::find(&bytes, field) {
+            let rest = list.replaced_in(&bytes, b"null");
+            if let Ok(read) = parse(&rest.into(), Some(list.ids)) {
+                return Ok(read);
+            }
         }
-    }
 
-    // Errors come from the whole body, so that line and column are right.
-    parse(&bytes, None)
+        // Errors come from the whole body, so that line and column are right.
+        parse(&bytes, None)
+    })
 }
 
 /// The whole body, in UTF-8.
 pub fn received(body: ReceivedBody) -> Result<Bytes, Failure> {
     let body = body.map_err(|rejection| not_received(&rejection))?;
-    Ok(proto_api::json_in_utf8(body))
+    Ok(read_message(body.len(), || proto_api::json_in_utf8(body)))
 }
 
 /// A failure names the field at fault, or `body`.
@@ -61,13 +67,15 @@ pub fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
         ));
     }
 
-    serde_json::from_slice(body).map_err(|error| {
-        let field = if error.is_data() {
-            field_at_fault::<T>(body)
-        } else {
-            None
-        };
-        not_json(&error, field)
+    read_message(body.len(), || {
+        serde_json::from_slice(body).map_err(|error| {
+            let field = if error.is_data() {
+                field_at_fault::<T>(body)
+            } else {
+                None
+            };
+            not_json(&error, field)
+        })
     })
 }
 
@@ -114,7 +122,16 @@ fn not_received(rejection: &BytesRejection) -> Failure {
 }
 
 fn not_json(error: &serde_json::Error, field: Option<String>) -> Failure {
-    let detail = without_values(&error.to_string());
+    let message = error.to_string();
+    if let Some(field) = &field
+        && let Some((limit, rest)) = message.split_once(TOO_MANY)
+        && let Ok(limit) = limit.parse()
+    {
+        let within = rest.split(' ').next().unwrap_or_default();
+        return Failure::too_many(&format!("{field}{within}"), limit);
+    }
+
+    let detail = without_values(&message);
     let detail: String = detail.chars().take(DETAIL_CHARS).collect();
     let text = format!("the body is not the JSON that this route takes: {detail}");
     Failure {
@@ -187,6 +204,77 @@ pub fn ok_response(value: &impl Serialize) -> Result<Response, HttpFailure> {
 pub(super) fn written_response(body: serde_json::Result<Vec<u8>>) -> Result<Response, HttpFailure> {
     let body = body.map_err(|error| Failure::new(FailureKind::Internal, error.to_string()))?;
     Ok(([(CONTENT_TYPE, APPLICATION_JSON)], body).into_response())
+}
+
+/// An array whose reading fails at the first element beyond `MAX`. An empty element has three bytes in
+/// JSON, and up to 300 in memory.
+#[derive(Debug)]
+pub struct List<T, const MAX: usize>(pub Vec<T>);
+
+impl<T, const MAX: usize> Default for List<T, MAX> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for List<T, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(ListVisitor(None))
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> List<T, MAX> {
+    pub fn deserialize_with_inner<D: Deserializer<'de>>(
+        deserializer: D,
+        inner: InnerLists<T>,
+    ) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(ListVisitor(Some(inner)))
+    }
+}
+
+/// A list in each element of a [`List`]. The limit applies to all of them together.
+pub struct InnerLists<T> {
+    pub name: &'static str,
+    pub length: fn(&T) -> usize,
+    pub limit: usize,
+}
+
+struct ListVisitor<T, const MAX: usize>(Option<InnerLists<T>>);
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T, MAX> {
+    type Value = List<T, MAX>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
+        let mut elements = Vec::new();
+        let mut inner_elements = 0;
+        while elements.len() < MAX {
+            let Some(element) = array.next_element()? else {
+                return Ok(List(elements));
+            };
+
+            if let Some(InnerLists {
+                name,
+                length,
+                limit,
+            }) = &self.0
+            {
+                inner_elements += length(&element);
+                if inner_elements > *limit {
+                    return Err(A::Error::custom(format_args!("{limit}{TOO_MANY}[].{name}")));
+                }
+            }
+            elements.push(element);
+        }
+
+        match array.next_element()? {
+            Some(IgnoredAny) => Err(A::Error::custom(format_args!("{MAX}{TOO_MANY}"))),
+            None => Ok(List(elements)),
+        }
+    }
 }
 
 /// Bytes in standard base64, with padding.
@@ -342,6 +430,29 @@ mod tests {
             without_values("unknown variant `a`, expected `b`"),
             "unknown variant, expected `b`"
         );
+    }
+
+    #[test]
+    fn inner_lists_are_limited_together() {
+        #[derive(Debug, Deserialize)]
+        struct Batch {
+            #[serde(deserialize_with = "rows")]
+            rows: List<Vec<u8>, 9>,
+        }
+        fn rows<'de, D: Deserializer<'de>>(json: D) -> Result<List<Vec<u8>, 9>, D::Error> {
+            let cells = InnerLists {
+                name: "cells",
+                length: Vec::len,
+                limit: 3,
+            };
+            List::deserialize_with_inner(json, cells)
+        }
+
+        let within: Batch = super::parse(br#"{"rows": [[1, 2], [3]]}"#).unwrap();
+        let beyond = super::parse::<Batch>(br#"{"rows": [[1, 2], [3, 4]]}"#).unwrap_err();
+
+        assert_eq!(within.rows.0.len(), 2);
+        assert_eq!(beyond, Failure::too_many("rows[].cells", 3));
     }
 
     #[test]

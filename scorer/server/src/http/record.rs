@@ -13,7 +13,7 @@ use proto_api::{Failure, FailureKind, limits};
 use serde::Deserialize;
 use tower::limit::GlobalConcurrencyLimitLayer;
 
-use super::json::{self, HashNumber, HttpFailure, ReceivedBody};
+use super::json::{self, HashNumber, HttpFailure, List, ReceivedBody};
 use crate::reports::Reports;
 use crate::routes::LONG_WAITS_MAX;
 
@@ -78,7 +78,7 @@ async fn record(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReportsJson {
-    reports: Vec<ReportJson>,
+    reports: List<ReportJson, { limits::ROUTE_REPORTS }>,
     #[serde(default)]
     scheduler: String,
 }
@@ -124,7 +124,7 @@ async fn report(
 
     let read: ReportsJson = json::parse(&body)?;
     let request = RouteReportRequest {
-        reports: read.reports.into_iter().map(RouteReport::from).collect(),
+        reports: read.reports.0.into_iter().map(RouteReport::from).collect(),
         scheduler: read.scheduler,
     };
     json::ok_response(&reports.take(&caller, request).await?)

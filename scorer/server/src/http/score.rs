@@ -9,13 +9,13 @@ use proto_api::v1::score_request::Input;
 use proto_api::v1::{
     BlockKeys, Estimation, MediaItem, MediumWeights, ScoreRequest, TextKeys, TokenIds,
 };
-use proto_api::{Failure, ScoreQuery};
+use proto_api::{Failure, ScoreQuery, limits};
 use scorer_prompt::to_standard_json;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::answer;
-use super::json::{self, Base64, HashNumber, HttpFailure, ReceivedBody};
+use super::json::{self, Base64, HashNumber, HttpFailure, List, ReceivedBody};
 use super::state::ScorerHttpState;
 use crate::admission::QueryArrival;
 use crate::metrics::Rpc;
@@ -77,8 +77,8 @@ struct ScoreJson<'a> {
     keys: Option<KeysJson>,
     lora: Option<String>,
     cache_salt: Option<String>,
-    items: Vec<MediaItem>,
-    candidates: Vec<String>,
+    items: List<MediaItem, { limits::ITEMS }>,
+    candidates: List<String, { limits::CANDIDATES }>,
     best_holders: u32,
     seed: u64,
     weights: Option<MediumWeights>,
@@ -154,8 +154,8 @@ impl ScoreJson<'_> {
             input,
             lora: self.lora,
             cache_salt: self.cache_salt,
-            items: self.items,
-            candidates: self.candidates,
+            items: self.items.0,
+            candidates: self.candidates.0,
             best_holders: self.best_holders,
             seed: self.seed,
             weights: self.weights,

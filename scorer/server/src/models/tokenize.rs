@@ -8,10 +8,15 @@ use proto_api::{
 };
 use proto_model::{CacheSalt, PromptExtras, TokenId};
 use scorer_prompt::{
-    Body, BodyError, ChatApiKind, CompletionPrompt, CompletionRequest, Engine, LibraryError, Model,
-    ModelLibrary, PartlyParsedChatBody, PartlyTokenizedPrompt, PlainPrompt, PromptError,
-    RequestLimits, TokenizeOptions, with_causes,
+    Body, BodyError, Budget, ChatApiKind, CompletionPrompt, CompletionRequest, Engine,
+    LibraryError, Model, ModelLibrary, PartlyParsedChatBody, PartlyTokenizedPrompt, PlainPrompt,
+    PromptError, RenderError, RequestLimits, TokenizeError, TokenizeOptions, with_causes,
 };
+
+use crate::token_list::{self, TokenList};
+
+/// Stands for the token ids of a completion while the rest of its body is parsed.
+const PLACEHOLDER_ID: TokenId = TokenId::MAX;
 
 /// The models' tokenizers and templates, and the limits on their input.
 #[derive(Debug)]
@@ -51,6 +56,8 @@ pub(crate) struct TokenPrompt {
     extent: PromptExtent,
     /// See [`scorer_prompt::PromptLogprobs::reuse_limit`].
     reuse_limit: Option<u32>,
+    /// For tokenising the rest.
+    budget: Budget,
 }
 
 impl TokenPrompt {
@@ -66,6 +73,7 @@ impl TokenPrompt {
             extras,
             extent: PromptExtent::Whole,
             reuse_limit: None,
+            budget: Budget::Unlimited,
         }
     }
 
@@ -73,12 +81,16 @@ impl TokenPrompt {
     pub(crate) fn tokenize(&mut self, tokens: usize) -> Result<(), PromptsError> {
         if let Some((model, field)) = &self.tokenizer {
             let failed = |error| PromptsError::Prompt { field, error };
-            model.read(&mut self.text, tokens).map_err(failed)?;
+            // One token beyond the limit is enough to refuse the prompt.
+            let tokens = tokens.min(limits::TOKENS + 1);
+            model
+                .read(&mut self.text, tokens, &self.budget)
+                .map_err(failed)?;
         }
-        match self.text.ids().len() {
-            tokens if tokens > limits::TOKENS => Err(PromptsError::TooManyTokens(tokens)),
-            _ => Ok(()),
+        if self.text.ids().len() > limits::TOKENS {
+            return Err(PromptsError::TooManyTokens(self.text.tokens()));
         }
+        Ok(())
     }
 }
 
@@ -93,6 +105,13 @@ impl PreparedPrompt {
         prompt.reuse_limit = reuse_limit;
         prompt.tokenize(usize::MAX)?;
         Ok(Self::Tokens(prompt))
+    }
+
+    /// Lets the rest of the prompt be tokenised after its query has ended.
+    pub(crate) fn detach_from_caller(&mut self) {
+        if let Self::Tokens(prompt) = self {
+            prompt.budget = Budget::Unlimited;
+        }
     }
 
     pub(crate) fn extent(&self) -> PromptExtent {
@@ -211,6 +230,7 @@ impl PromptTokenizers {
         &self,
         input: Input,
         document: &Document,
+        budget: &Budget,
     ) -> Result<ParsedInput, PromptsError> {
         let field = input.kind();
         let (interface, bytes) = match input {
@@ -226,14 +246,58 @@ impl PromptTokenizers {
         let body = Body {
             bytes: &bytes[..],
             document: document.take(),
+            budget,
         };
         let parsed = match interface {
             Some(interface) => PartlyParsedChatBody::of_body(interface, body, &self.limits)
                 .map(|chat| ParsedInput::Chat(field, Box::new(chat))),
-            None => CompletionRequest::of_body(body, &self.limits)
+            None => self
+                .parse_completion(body)
                 .map(|request| ParsedInput::Completion(Box::new(request))),
         };
         parsed.map_err(|error| PromptsError::Body { field, error }.or_misplaced(&bytes))
+    }
+
+    fn parse_completion(&self, body: Body<'_>) -> Result<CompletionRequest, BodyError> {
+        if body.document.is_none()
+            && body.bytes.len() <= self.limits.body_bytes
+            && let Some(list) = token_list::find(body.bytes, "prompt")
+        {
+            let (count, limit) = (list.ids.len(), self.limits.token_ids);
+            if count > limit {
+                let path = "prompt".to_owned();
+                return Err(BodyError::TooMany { path, count, limit });
+            }
+            match self.parse_completion_around(list, &body) {
+                // The whole body has the right line and column.
+                Err(BodyError::Json(_)) => {}
+                parsed => return parsed,
+            }
+        }
+
+        CompletionRequest::of_body(body, &self.limits)
+    }
+
+    /// Builds no JSON value for each id of the prompt's `list`.
+    fn parse_completion_around(
+        &self,
+        list: TokenList,
+        body: &Body<'_>,
+    ) -> Result<CompletionRequest, BodyError> {
+        let rest = Body {
+            bytes: &list.replaced_in(body.bytes, format!("[{PLACEHOLDER_ID}]").as_bytes()),
+            document: None,
+            budget: body.budget,
+        };
+        let mut request = CompletionRequest::of_body(rest, &self.limits)?;
+
+        // A second `prompt` or `prompt_embeds` may have taken the list's place.
+        if let [CompletionPrompt::Tokens(ids)] = request.prompts_mut()
+            && *ids == [PLACEHOLDER_ID]
+        {
+            *ids = list.ids;
+        }
+        Ok(request)
     }
 
     /// The first `max_bytes` of the input as plain bytes, and which part of the prompt they cover.
@@ -243,9 +307,10 @@ impl PromptTokenizers {
         input: Input,
         document: &Document,
         max_bytes: usize,
+        budget: &Budget,
     ) -> Result<(PlainPrompt, PromptExtent), PromptsError> {
         let kind = input.kind();
-        let parsed = self.parse(input, document)?;
+        let parsed = self.parse(input, document, budget)?;
 
         let has_token_ids = matches!(&parsed, ParsedInput::Completion(request)
             if matches!(request.prompts().first(), Some(CompletionPrompt::Tokens(_))));
@@ -277,8 +342,9 @@ impl PromptTokenizers {
         rules: Engine,
         parsed: ParsedInput,
         extras: PromptExtras,
+        budget: &Budget,
     ) -> Result<PreparedPrompt, PromptsError> {
-        let prompt = match parsed {
+        let mut prompt = match parsed {
             ParsedInput::Keys(keys) => return Ok(PreparedPrompt::Keys(keys)),
             ParsedInput::Tokens(ids) => {
                 TokenPrompt::new(PartlyTokenizedPrompt::of_ids(ids), None, extras)
@@ -289,12 +355,13 @@ impl PromptTokenizers {
             }
             ParsedInput::Text(text) => self.prepare_text(model, rules, text, extras)?,
             ParsedInput::Chat(field, body) => {
-                self.prepare_chat(model, rules, field, *body, extras)?
+                self.prepare_chat(model, rules, field, *body, extras, budget)?
             }
             ParsedInput::Completion(request) => {
                 self.prepare_completion(model, rules, *request, extras)?
             }
         };
+        prompt.budget = budget.clone();
         Ok(PreparedPrompt::Tokens(prompt))
     }
 
@@ -326,6 +393,7 @@ impl PromptTokenizers {
         field: &'static str,
         body: PartlyParsedChatBody,
         extras: PromptExtras,
+        budget: &Budget,
     ) -> Result<TokenPrompt, PromptsError> {
         // A fault of the body is reported before a missing tokenizer.
         let model = self.model(model, rules);
@@ -338,7 +406,7 @@ impl PromptTokenizers {
 
         let reuse_limit = chat.prompt_logprobs().reuse_limit(model.engine());
         let text = model
-            .begin_chat(chat, extras.salt.as_ref())
+            .begin_chat(chat, extras.salt.as_ref(), budget)
             .map_err(|error| PromptsError::Prompt { field, error })?;
 
         let mut prompt = TokenPrompt::new(text, Some((model, field)), extras);
@@ -443,7 +511,7 @@ pub enum PromptsError {
         #[source]
         error: PromptError,
     },
-    #[error("the prompt has {0} tokens; at most {max} are allowed", max = limits::TOKENS)]
+    #[error("the prompt has about {0} tokens; at most {max} are allowed", max = limits::TOKENS)]
     TooManyTokens(usize),
     #[error("{0} has no text that recorded routes could be found by")]
     NoText(&'static str),
@@ -453,16 +521,26 @@ impl PromptsError {
     /// Replaces the refusal of a `body` that belongs in another field.
     pub(crate) fn or_misplaced(self, body: &[u8]) -> Self {
         match self {
-            Self::Body { field, .. } => {
+            Self::Body { field, .. } if !self.is_over_budget() => {
                 MisplacedInputError::find(field, body).map_or(self, Self::Misplaced)
             }
             _ => self,
         }
     }
 
+    pub(crate) fn is_over_budget(&self) -> bool {
+        match self {
+            Self::Body { error, .. } => matches!(error, BodyError::OverBudget(_)),
+            Self::Prompt { error, .. } => error.is_over_budget(),
+            _ => false,
+        }
+    }
+
     /// Whether an engine of the model may be able to tokenise the prompt despite this error.
     pub(crate) fn engines_may_know(&self) -> bool {
         match self {
+            // A prompt that is too costly here would hold up an engine for far longer.
+            Self::Prompt { error, .. } if exceeds_limit(error) => false,
             Self::NoTokenizer { error, .. } => !matches!(error, LibraryError::Loading),
             // An engine would refuse the first of these too. For the second, the scorer's settings forbid
             // the request's template, which the LiteLLM plugin uses to have a chat matched by text.
@@ -474,6 +552,19 @@ impl PromptsError {
             Self::Body { error, .. } => matches!(error, BodyError::UnknownPart { .. }),
             Self::Misplaced(_) | Self::TooManyTokens(_) | Self::NoText(_) => false,
         }
+    }
+}
+
+fn exceeds_limit(error: &PromptError) -> bool {
+    use RenderError::{OutOfFuel, TooLong};
+    use TokenizeError::{NoCut, NumberTooLong};
+
+    match error {
+        PromptError::Render(error) => matches!(error, OutOfFuel { .. } | TooLong { .. }),
+        PromptError::Tokenizer { error, .. } => {
+            matches!(error, NumberTooLong { .. } | NoCut { .. })
+        }
+        _ => false,
     }
 }
 
@@ -493,7 +584,9 @@ impl From<&PromptsError> for Failure {
             }
             PromptsError::Body { field, error } => {
                 let kind = match error {
-                    BodyError::TooLarge { .. } | BodyError::TooMany { .. } => Kind::TooLarge,
+                    BodyError::TooLarge { .. }
+                    | BodyError::TooMany { .. }
+                    | BodyError::TooDense { .. } => Kind::TooLarge,
                     _ => Kind::InvalidArgument,
                 };
                 Self::of_field(kind, field, text)
@@ -503,6 +596,7 @@ impl From<&PromptsError> for Failure {
             }
             PromptsError::Prompt { field, error } => {
                 let kind = match error {
+                    _ if exceeds_limit(error) => Kind::TooLarge,
                     PromptError::NoTemplate { .. }
                     | PromptError::OwnRenderer { .. }
                     | PromptError::ContextUnknown { .. } => Kind::FailedPrecondition,

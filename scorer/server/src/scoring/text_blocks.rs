@@ -12,6 +12,7 @@ use std::borrow::Cow;
 use proto_api::v1::Profile;
 use proto_api::{Estimation, Input, ScoreQuery, limits};
 use proto_model::{PromptExtras, TextKeySpace};
+use scorer_prompt::Budget;
 use scorer_replica::Replicas;
 
 use super::answer::UnencodedScoreResponse;
@@ -36,13 +37,14 @@ impl TextBlockEstimator<'_> {
         input: Input,
         query: &ScoreQuery,
         estimation: Estimation,
+        budget: &Budget,
     ) -> Result<UnencodedScoreResponse, ScoreError> {
         let max_bytes = u64::from(estimation.block_bytes) * u64::from(estimation.max_blocks);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let (plain, extent) = self
-            .models
-            .prompts()
-            .plain(input, &query.document, max_bytes)?;
+        let (plain, extent) =
+            self.models
+                .prompts()
+                .plain(input, &query.document, max_bytes, budget)?;
 
         let named = match query.model.as_str() {
             "" => plain.model().unwrap_or_default(),

@@ -2,6 +2,7 @@
 
 mod best_holders;
 mod common;
+mod costly_bodies;
 mod dialects;
 mod engines;
 mod errors;

@@ -255,6 +255,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "query_totals",
             "metrics",
             "panics",
+            "token_list",
             "models",
             "error",
             "view",
@@ -277,6 +278,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "reported_hits",
             "collectors",
             "admission",
+            "workers",
             "scorer",
             "routes",
             "reports",
@@ -409,14 +411,20 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     },
     ModuleOrder {
         folder: "scorer/server/src/admission",
-        modules: &["arrival", "lane", "bytes", "body", "overload", "queue"],
+        modules: &[
+            "arrival",
+            "lane",
+            "bytes",
+            "body",
+            "overload",
+            "queue",
+            "large_prompts",
+        ],
     },
     ModuleOrder {
         folder: "scorer/server/src/http",
         modules: &[
             "advice",
-            "decimals",
-            "token_list",
             "json",
             "instances",
             "state",
@@ -430,6 +438,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "scorer/prompt/src",
         modules: &[
+            "budget",
             "causes",
             "engine",
             "json",

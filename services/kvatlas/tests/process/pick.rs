@@ -116,6 +116,11 @@ fn pick_works_over_http_and_grpc_in_every_picker_role() {
             assert_eq!(curl(&format!("{url}/v1/{path}"), &confined).0, 409);
         }
 
+        let empty_requests = json!({"requests": vec![json!({}); 5000]});
+        let (status, refusal) = post(&format!("{url}/v1/pick/batch"), "", &empty_requests);
+        assert_eq!(status, 413);
+        assert!(refusal.to_string().contains("more than 4096"), "{refusal}");
+
         wait_for("the ticket's expiry", || {
             let pool = parsed(&run(&["pool", "--http", &url, "--json"]));
             assert_eq!(pool["endpoints"][0]["listed_by"], "caller");

@@ -14,6 +14,9 @@ use crate::request::multimodal::{
 
 const NUMBER_BYTES_MAX: usize = 512;
 
+/// The first allocation of an array or object has room for this many values.
+const CONTAINER_VALUES: usize = 4;
+
 /// A message is an object in a list in the body.
 const MESSAGE_DEPTH: usize = 3;
 
@@ -45,6 +48,8 @@ pub(super) struct BodyScanResult {
     pub(super) ignored: Vec<Range<usize>>,
     pub(super) turns: Vec<ChatMessageSpan>,
     pub(super) item_ends: Vec<usize>,
+    /// The values that a parsed document would have room for.
+    pub(super) values: usize,
 }
 
 /// A message of the user or the model.
@@ -105,6 +110,7 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
                 }
             }
             b'{' | b'[' => {
+                found.values += CONTAINER_VALUES;
                 depth += 1;
                 if depth == MESSAGE_DEPTH {
                     item = OpenJsonItem {
@@ -131,6 +137,7 @@ pub(super) fn scan(json: &[u8]) -> Result<BodyScanResult, BodyError> {
                 }
                 depth = depth.saturating_sub(1);
             }
+            b',' => found.values += 1,
             b'0'..=b'9' => {
                 let number = leading_number(&json[position..]);
                 if !is_finite(number) {

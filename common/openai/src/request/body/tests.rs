@@ -31,6 +31,18 @@ fn body_with_a_lone_surrogate_yields_fields_but_no_document() {
 }
 
 #[test]
+fn body_of_many_values_yields_no_document() {
+    let has_document = |lists: usize| {
+        let body = json!({"documents": vec![json!([[]]); lists]}).to_string();
+        let fields = BodyFields::read(body.as_bytes(), true).unwrap();
+        fields.document.take().is_some()
+    };
+
+    assert!(has_document(1000));
+    assert!(!has_document(2000));
+}
+
+#[test]
 fn model_rewrite_changes_no_other_byte() {
     let body = br#"{ "messages":["\u00e9"],  "model" : "old" ,"x":1.50 }"#;
     let named = BodyFields::read(body, false).unwrap();

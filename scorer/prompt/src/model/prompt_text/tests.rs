@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use crate::{Model, ModelFiles, ServingSettings, TokenizeOptions};
+use crate::model::pieces::WHOLE_BYTES_MAX;
+use crate::{Budget, Model, ModelFiles, ServingSettings, TokenizeOptions, with_causes};
 use proto_model::CacheSalt;
 
 const OPTIONS: TokenizeOptions = TokenizeOptions {
@@ -106,13 +107,13 @@ proptest! {
 
                 for step in &steps {
                     let tokens = prompt.ids().len() + step;
-                    model.read(&mut prompt, tokens).unwrap();
+                    model.read(&mut prompt, tokens, &Budget::Unlimited).unwrap();
                     prop_assert!(prompt.is_complete() || prompt.ids().len() >= tokens);
                     prop_assert!(whole.starts_with(prompt.ids()));
                     prop_assert!(prompt.tokens() >= prompt.ids().len());
                 }
 
-                model.read(&mut prompt, usize::MAX).unwrap();
+                model.read(&mut prompt, usize::MAX, &Budget::Unlimited).unwrap();
                 prop_assert_eq!(prompt.into_ids(), whole);
             }
         }
@@ -125,8 +126,12 @@ fn partial_tokenization_never_splits_a_blank_line_or_contraction() {
         let tokenizer = &MODELS[model].tokenizer;
         let text = format!("So{whole}");
         for bytes in 1..text.len() {
-            let cut = tokenizer.encode_start(&text, bytes, false, &mut Vec::new());
-            assert!([2, text.len()].contains(&cut.unwrap()), "{text:?}, {bytes}");
+            let cut =
+                tokenizer.encode_start(&text, bytes, false, &Budget::Unlimited, &mut Vec::new());
+            assert!(
+                [2, text.len()].contains(&cut.unwrap().offset),
+                "{text:?}, {bytes}"
+            );
         }
     }
 }
@@ -146,11 +151,13 @@ fn long_text_is_tokenized_only_as_far_as_requested() {
         let text = text.repeat(4000);
         let mut prompt = model.begin(text, OPTIONS, None).unwrap();
 
-        model.read(&mut prompt, 1000).unwrap();
+        model.read(&mut prompt, 1000, &Budget::Unlimited).unwrap();
         let (read, guess) = (prompt.ids().len(), prompt.tokens());
         assert!((1000..4000).contains(&read), "{read}");
 
-        model.read(&mut prompt, usize::MAX).unwrap();
+        model
+            .read(&mut prompt, usize::MAX, &Budget::Unlimited)
+            .unwrap();
         let all = prompt.ids().len();
         assert!(guess.abs_diff(all) * 20 < all, "{guess} for {all}");
     }
@@ -165,9 +172,73 @@ fn token_cache_is_separated_by_cache_salt() {
     for salt in &salts {
         for known in [false, true] {
             let mut prompt = model.begin(text.clone(), OPTIONS, salt.as_ref()).unwrap();
-            model.read(&mut prompt, 0).unwrap();
+            model.read(&mut prompt, 0, &Budget::Unlimited).unwrap();
             assert_eq!(prompt.is_complete(), known);
-            model.read(&mut prompt, usize::MAX).unwrap();
+            model
+                .read(&mut prompt, usize::MAX, &Budget::Unlimited)
+                .unwrap();
         }
     }
+}
+
+/// Groups digits from the right, as Command A's pattern does.
+fn with_thousands() -> Model {
+    let thousands = r"\d{1,3}(?=(?:\d{3})*\b)";
+    model(|tokenizer| with_splits(tokenizer, &[thousands, bitcannon::regexes::O200K]))
+}
+
+/// As Llama 2's does, begins each text with a space, and splits it nowhere.
+fn with_prefix() -> Model {
+    model(|tokenizer| {
+        tokenizer["normalizer"] = json!({"type": "Prepend", "prepend": " "});
+        with_splits(tokenizer, &[]);
+    })
+}
+
+/// As Phi-4's do, its added tokens absorb the white space before them.
+fn with_stripping_tokens() -> Model {
+    model(|tokenizer| {
+        for token in tokenizer["added_tokens"].as_array_mut().unwrap() {
+            token["lstrip"] = true.into();
+        }
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 3,
+        rng_seed: RngSeed::Fixed(15),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn text_in_pieces_has_the_ids_of_the_whole_text(
+        mixed in texts(),
+        word in "[a-z]{1,5}",
+        start in "[a-z ]{0,9}",
+    ) {
+        let further = [with_thousands(), with_prefix(), with_stripping_tokens()];
+        let long = |part: &str| start.clone() + &part.repeat(WHOLE_BYTES_MAX / part.len() + 50);
+        let spaces_across_the_cut = "a ".repeat(15_000) + &" ".repeat(5_000) + "<|im_end|>";
+        let texts = [&mixed, "ab 1234567 ", &word, " ", "的缓存", r#"{"a":[1]}"#].map(long);
+
+        for (index, model) in MODELS.iter().chain(&further).enumerate() {
+            for text in texts.iter().chain([&spaces_across_the_cut]) {
+                let in_pieces = model.tokenize(text.clone(), OPTIONS, None).unwrap();
+                let whole = model.tokenizer.encode(text).unwrap();
+                prop_assert!(in_pieces == whole, "model {index}: {text:.40}");
+            }
+        }
+    }
+}
+
+#[test]
+fn long_number_is_refused_only_by_a_pattern_that_looks_ahead() {
+    let thousands = with_thousands();
+    let tokenize = |model: &Model, digits| model.tokenize("7".repeat(digits), OPTIONS, None);
+
+    assert!(tokenize(&MODELS[0], 20_000).is_ok());
+    assert!(tokenize(&thousands, 1000).is_ok());
+    let refusal = with_causes(&tokenize(&thousands, 20_000).unwrap_err());
+    assert!(refusal.contains("more than 1000 digits"), "{refusal}");
 }

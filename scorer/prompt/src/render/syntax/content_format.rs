@@ -254,11 +254,11 @@ pub(super) fn tagged<'a>(tree: &'a Json, tag: &str, kind: &str) -> Vec<&'a Json>
 }
 
 /// The expression's own fields, if it is of this kind.
-fn inner<'a>(expr: &'a Json, kind: &str) -> Option<&'a Json> {
+pub(super) fn inner<'a>(expr: &'a Json, kind: &str) -> Option<&'a Json> {
     (expr.get("expr")?.as_str()? == kind).then(|| &expr["inner"][0])
 }
 
-fn variable(expr: &Json) -> Option<&str> {
+pub(super) fn variable(expr: &Json) -> Option<&str> {
     inner(expr, "Var")?["id"].as_str()
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto_model::TokenId;
-use scorer_prompt::{Engine, LoadedModel};
+use scorer_prompt::{Budget, Engine, LoadedModel};
 use tokio::task::spawn_blocking;
 
 use crate::engines::call::TokenizeError;
@@ -144,8 +144,16 @@ impl<'a> TokenizeProbeRunner<'a> {
 
         let tokenize = move || {
             let prompts = engines.models.prompts();
-            let parsed = prompts.parse(input, &Default::default()).ok()?;
-            let prepared = prompts.prepare(&model, rules, parsed, Default::default());
+            let parsed = prompts
+                .parse(input, &Default::default(), &Budget::Unlimited)
+                .ok()?;
+            let prepared = prompts.prepare(
+                &model,
+                rules,
+                parsed,
+                Default::default(),
+                &Budget::Unlimited,
+            );
             let Ok(PreparedPrompt::Tokens(mut prompt)) = prepared else {
                 return None;
             };

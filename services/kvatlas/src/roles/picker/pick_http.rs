@@ -21,8 +21,8 @@ use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, FailureKind, limits, v1};
 use router_decision::REGIONS_HEADER;
 use router_pick_api::PickService;
-use scorer_server::json::{self, Base64, HttpFailure, ReceivedBody};
-use serde::Deserialize;
+use scorer_server::json::{self, Base64, HttpFailure, InnerLists, List, ReceivedBody};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
@@ -111,8 +111,8 @@ async fn pick_batch(
     let body = json::received(body)?;
     let parsed: BatchJson<'_> = json::parse_query(&body)?;
 
-    let mut requests = Vec::with_capacity(parsed.requests.len());
-    for (index, request) in parsed.requests.into_iter().enumerate() {
+    let mut requests = Vec::with_capacity(parsed.requests.0.len());
+    for (index, request) in parsed.requests.0.into_iter().enumerate() {
         let request = request.into_request(&body).map_err(|failure| Failure {
             field: Some(format!("requests[{index}].input").into()),
             ..failure
@@ -121,7 +121,7 @@ async fn pick_batch(
     }
     let batch = v1::PickBatchRequest {
         requests,
-        candidates: parsed.candidates.unwrap_or_default(),
+        candidates: parsed.candidates.unwrap_or_default().0,
     };
 
     let response = service
@@ -138,7 +138,7 @@ async fn report(
 ) -> Result<Response, HttpFailure> {
     let parsed: ReportsJson = json::parse(&json::received(body)?)?;
     let request = v1::PickReportRequest {
-        reports: parsed.reports.into_iter().map(Into::into).collect(),
+        reports: parsed.reports.0.into_iter().map(Into::into).collect(),
     };
 
     let rights = service.rights(&caller);
@@ -171,27 +171,40 @@ struct PickJson<'a> {
     tokens: Option<Vec<u32>>,
     token_ids_le: Option<Base64>,
     cache_salt: Option<String>,
-    candidates: Option<Vec<String>>,
+    candidates: Option<List<String, { limits::CANDIDATES }>>,
     conversation: Option<String>,
     priority: Option<i32>,
     tenant: Option<String>,
     ttl_ms: Option<u32>,
     samples: Option<u32>,
-    regions: Option<Vec<String>>,
+    regions: Option<List<String, { limits::REGIONS }>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchJson<'a> {
-    #[serde(borrow)]
-    requests: Vec<PickJson<'a>>,
-    candidates: Option<Vec<String>>,
+    #[serde(borrow, deserialize_with = "batch_requests")]
+    requests: BatchRequests<'a>,
+    candidates: Option<List<String, { limits::CANDIDATES }>>,
+}
+
+type BatchRequests<'a> = List<PickJson<'a>, { limits::PICK_BATCH }>;
+
+fn batch_requests<'de: 'a, 'a, D: Deserializer<'de>>(
+    json: D,
+) -> Result<BatchRequests<'a>, D::Error> {
+    let candidates = InnerLists {
+        name: "candidates",
+        length: |request: &PickJson<'a>| request.candidates.as_ref().map_or(0, |list| list.0.len()),
+        limit: limits::PICK_BATCH_NAMES,
+    };
+    List::deserialize_with_inner(json, candidates)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReportsJson {
-    reports: Vec<ReportJson>,
+    reports: List<ReportJson, { limits::PICK_REPORTS }>,
 }
 
 #[derive(Deserialize)]
@@ -233,13 +246,13 @@ impl PickJson<'_> {
             model: self.model.unwrap_or_default(),
             input,
             cache_salt: self.cache_salt,
-            candidates: self.candidates.unwrap_or_default(),
+            candidates: self.candidates.unwrap_or_default().0,
             conversation: self.conversation.unwrap_or_default(),
             priority: self.priority,
             tenant: self.tenant.unwrap_or_default(),
             ttl_ms: self.ttl_ms.unwrap_or_default(),
             samples: self.samples.unwrap_or_default(),
-            regions: self.regions.unwrap_or_default(),
+            regions: self.regions.unwrap_or_default().0,
         })
     }
 }

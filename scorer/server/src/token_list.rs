@@ -5,9 +5,9 @@
 //! serde_json parses the short remainder. An unusual body is left entirely to serde_json, so the
 //! fast path never changes what a body means.
 
-use std::ops::Range;
+mod decimals;
 
-use super::decimals;
+use std::ops::Range;
 
 /// The ids in base64. A valid body with this member has no list, and skipping the text takes as long as
 /// parsing it.
@@ -15,14 +15,26 @@ const PACKED_FIELD: &[u8] = b"token_ids_le";
 
 /// The ids, and the list's byte range in the body, brackets included.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TokenList {
-    pub(super) ids: Vec<u32>,
-    pub(super) range: Range<usize>,
+pub(crate) struct TokenList {
+    pub(crate) ids: Vec<u32>,
+    range: Range<usize>,
+}
+
+impl TokenList {
+    /// `body` with `replacement` in the list's place.
+    pub(crate) fn replaced_in(&self, body: &[u8], replacement: &[u8]) -> Vec<u8> {
+        [
+            &body[..self.range.start],
+            replacement,
+            &body[self.range.end..],
+        ]
+        .concat()
+    }
 }
 
 /// Finds the top-level member `field`, if it is a plainly written list of 32-bit numbers. The bytes
 /// after the list are not examined.
-pub(super) fn find(body: &[u8], field: &str) -> Option<TokenList> {
+pub(crate) fn find(body: &[u8], field: &str) -> Option<TokenList> {
     let mut reader = Reader { body, offset: 0 };
     reader.expect(b'{')?;
     loop {
