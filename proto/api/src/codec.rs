@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-use crate::long_messages::read_message;
+use crate::long_messages::parse_message;
 use crate::prost_internals::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use crate::{Failure, limits, llmd, v1};
 
@@ -146,7 +146,7 @@ impl<U: Message + Default + 'static> Decoder for CountingDecoder<U> {
             return self.0.decode(message);
         };
 
-        read_message(message.remaining(), || {
+        parse_message(message.remaining(), || {
             // tonic keeps a message in one buffer.
             check_lists(message.chunk(), lists)?;
             self.0.decode(message)

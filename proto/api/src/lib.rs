@@ -29,7 +29,7 @@ pub use decision::conversation::{
 pub use decision::fallback::FallbackReason;
 pub use failure::{Failure, FailureKind};
 pub use invalid::{InvalidQuery, InvalidResponse};
-pub use long_messages::{SHORT_MESSAGE_BYTES, read_message};
+pub use long_messages::{SHORT_MESSAGE_BYTES, parse_message, read_message};
 pub use marks::{PromptCheckpoint, PromptPart};
 pub use routes::{
     DEFAULT_ROUTE_CAPACITY, InvalidRoute, RecordRoute, RemoveEndpoint, RouteEndpoint,

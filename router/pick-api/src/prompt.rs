@@ -217,25 +217,24 @@ fn content(input: Option<Input>) -> Result<(&'static str, Content), Failure> {
 /// The body with this model, unless that is empty. The other members' values stay byte for byte.
 async fn with_model(field: &'static str, body: &Bytes, model: String) -> Result<Bytes, Failure> {
     // A list is a common mistake, and would be routed without its prompt.
-    let is_list = body.trim_ascii_start().starts_with(b"[");
-    if model.is_empty() && !is_list {
+    let first = body.trim_ascii_start().first();
+    if model.is_empty() && first != Some(&b'[') {
         return Ok(body.clone());
     }
+    if first != Some(&b'{') {
+        return Err(match MisplacedInputError::find(field, body) {
+            Some(misplaced) => invalid("input", misplaced.to_string()),
+            None => invalid("input", "the body is not a JSON object"),
+        });
+    }
 
-    let renamed = parse_body(body, move |body| {
-        let named = with_member(body, "model", |_| Ok(Some(json!(model).to_string())));
-        named
-            .ok()
-            .flatten()
-            .ok_or_else(|| match MisplacedInputError::find(field, body) {
-                Some(misplaced) => invalid("input", misplaced.to_string()),
-                None => invalid(
-                    "input",
-                    "the body is not a JSON object with at most one `model`",
-                ),
-            })
-    });
-    renamed.await.map(Bytes::from)
+    // The decision refuses a malformed object, and that fails no other request of a batch.
+    let name = move |_: Option<&str>| Ok(Some(json!(model).to_string()));
+    let named = parse_body(body, move |body| with_member(body, "model", name)).await;
+    Ok(named
+        .ok()
+        .flatten()
+        .map_or_else(|| body.clone(), Bytes::from))
 }
 
 /// The model that engines use for a request that names none. If they have several, the decision refuses it.

@@ -44,7 +44,7 @@ pub enum PromptError {
     Template(#[source] TemplateCompileError),
     #[error("the chat template cannot be rendered")]
     Render(#[source] RenderError),
-    #[error("the tokenizer of model {model:?} failed")]
+    #[error("the tokenizer of model {model:?} cannot take the text")]
     Tokenizer {
         model: String,
         #[source]

@@ -125,8 +125,8 @@ pub enum BodyError {
     TooLarge { bytes: usize, limit: usize },
     #[error(
         "body of {bytes} bytes has so many small JSON values that they would take {memory} bytes, \
-         and the limit is {factor} times the body's size and 1 MiB; send fewer values, or the \
-         prompt's token IDs",
+         and the limit is {factor} times the body's size plus 1 MiB; send the prompt's token \
+         IDs, or ask for estimates",
         factor = density::SIZE_FACTOR_MAX
     )]
     TooDense { bytes: usize, memory: usize },

@@ -36,7 +36,7 @@ pub enum RenderError {
     OutOfFuel { limit: u64 },
     #[error(
         "the rendered prompt exceeds {limit} bytes, which is the limit for a body of this size; \
-         send its token IDs"
+         send its token IDs, or ask for estimates"
     )]
     TooLong { limit: usize },
     #[error(transparent)]

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use common_server::http::error_response;
-use proto_api::{Failure, FailureKind, limits, read_message};
+use proto_api::{Failure, FailureKind, limits, parse_message};
 use serde::de::{Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -36,7 +36,7 @@ pub fn read<T>(
     parse: impl Fn(&Bytes, Option<Vec<u32>>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let bytes = received(body)?;
-    read_message(bytes.len(), || {
+    parse_message(bytes.len(), || {
         if let Some(list) = token_list::find(&bytes, field) {
             let rest = list.replaced_in(&bytes, b"null");
             if let Ok(read) = parse(&rest.into(), Some(list.ids)) {
@@ -52,7 +52,7 @@ pub fn read<T>(
 /// The whole body, in UTF-8.
 pub fn received(body: ReceivedBody) -> Result<Bytes, Failure> {
     let body = body.map_err(|rejection| not_received(&rejection))?;
-    Ok(read_message(body.len(), || proto_api::json_in_utf8(body)))
+    Ok(parse_message(body.len(), || proto_api::json_in_utf8(body)))
 }
 
 /// A failure names the field at fault, or `body`.
@@ -67,7 +67,7 @@ pub fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
         ));
     }
 
-    read_message(body.len(), || {
+    parse_message(body.len(), || {
         serde_json::from_slice(body).map_err(|error| {
             let field = if error.is_data() {
                 field_at_fault::<T>(body)

@@ -38,7 +38,7 @@ struct RouteJson {
     #[serde(default)]
     rank: u32,
     kind: KindJson,
-    keys: Vec<HashNumber>,
+    keys: List<HashNumber, { limits::ROUTE_KEYS }>,
     #[serde(default)]
     lifetime_ms: u32,
     #[serde(default)]
@@ -66,7 +66,7 @@ async fn record(
         address: route.address,
         rank: route.rank,
         kind: kind.into(),
-        keys: route.keys.into_iter().map(|key| key.0).collect(),
+        keys: route.keys.0.into_iter().map(|key| key.0).collect(),
         lifetime_ms: route.lifetime_ms,
         capacity: route.capacity,
     };
