@@ -40,6 +40,14 @@ pub(super) fn return_promptly() {
     mi_option_set_default(mi_option_arena_purge_min_size, PAGE_KIB);
 }
 
+/// mimalloc looks at its delay only when it frees a page, which an idle process never does. Runs for ever.
+pub(super) async fn return_while_idle() {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        mimalloc::collect(false);
+    }
+}
+
 /// Lets a conversation's turns reuse each other's large buffers.
 ///
 /// A long turn takes megabytes for its body, its text and its tokens, most of them inside libraries. Freed

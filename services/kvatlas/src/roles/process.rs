@@ -145,6 +145,7 @@ async fn fail_readyz_while_leaving(
 pub(crate) fn tune_system(role: Role) {
     raise_file_limit();
     super::freed_memory::return_promptly();
+    tokio::spawn(super::freed_memory::return_while_idle());
     #[cfg(target_os = "linux")]
     if !affords_huge_pages(role) && std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         refuse_huge_pages();
