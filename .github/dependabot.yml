@@ -14,6 +14,8 @@ updates:
       - dependency-name: bitcannon
       - dependency-name: minijinja
       - dependency-name: minijinja-contrib
+      - dependency-name: openraft
+      - dependency-name: openraft-rt-tokio
       - dependency-name: prost
       - dependency-name: prost-types
       - dependency-name: sled

@@ -38,6 +38,7 @@ jobs:
       matrix:
         include:
           - { crates: sled, used-by: indexer-store-raft }
+          - { crates: openraft openraft-rt-tokio, used-by: indexer-store-raft }
           - { crates: prost prost-types, used-by: proto-api }
           - { crates: tokenizers bitcannon, used-by: scorer-prompt }
           - { crates: minijinja minijinja-contrib, used-by: scorer-prompt }

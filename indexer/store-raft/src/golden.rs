@@ -150,7 +150,6 @@ fn pre_vote_and_leadership_transfer_match_golden_bytes() {
     assert_bytes(&PreVoteAnswer::Granted, &[0]);
     assert_bytes(&PreVoteAnswer::LeaderHeard, &[1]);
     assert_bytes(&PreVoteAnswer::LogBehind, &[2]);
-    assert_bytes(&PreVoteAnswer::NoVoter, &[3]);
 }
 
 #[test]

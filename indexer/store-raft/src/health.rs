@@ -39,6 +39,8 @@ struct HealthState {
     /// While this node leads: when a quorum last confirmed it.
     quorum_at: Option<Instant>,
     leading_since: Option<Instant>,
+    /// When this node last had the lease that a leader needs for writes.
+    leased_at: Option<Instant>,
     removed: bool,
     /// Whether the state differs from the leader's.
     diverged: bool,
@@ -143,12 +145,15 @@ impl NodeHealth {
     }
 
     /// Records the time since a quorum confirmed this node as leader; `None` if it does not lead.
-    pub(crate) fn set_leading(&self, quorum_age: Option<Duration>) {
+    pub(crate) fn set_leading(&self, quorum_age: Option<Duration>, lease: Duration) {
         let now = Instant::now();
         let confirmed_at = quorum_age.and_then(|age| now.checked_sub(age));
 
         let mut state = self.state.lock();
         state.quorum_at = confirmed_at;
+        if quorum_age.is_some_and(|age| age < lease) {
+            state.leased_at = Some(now);
+        }
         if confirmed_at.is_some() {
             state.leading_since.get_or_insert(now);
         } else {
@@ -161,6 +166,18 @@ impl NodeHealth {
     pub(crate) fn leading_for(&self) -> Option<Duration> {
         let since = self.state.lock().leading_since?;
         Some(since.elapsed())
+    }
+
+    /// For how long this node has led without a lease.
+    pub(crate) fn lease_expired_for(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let since = state.leading_since?;
+        Some(
+            state
+                .leased_at
+                .map_or(since, |leased_at| leased_at.max(since))
+                .elapsed(),
+        )
     }
 
     /// Milliseconds since a quorum confirmed this node as leader.

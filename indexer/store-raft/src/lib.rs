@@ -67,7 +67,7 @@ pub use admin::{AdminClient, AdminError, ClusterStatus, JointVoters, MemberStatu
 pub use bootstrap::bootstrap;
 pub use followed_store::learn_members;
 pub use http::http_routes;
-pub use member_findings::{MemberFindings, check_members, member_state};
+pub use member_findings::{MemberFindings, check_members, expired_lease, member_state};
 pub use recovery::{BackupSummary, RecoverySummary, check_backup, recover};
 pub use remote_status::StatusClient;
 pub use rpc::client::server;

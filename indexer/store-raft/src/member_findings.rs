@@ -195,9 +195,27 @@ fn diagnose(status: &ClusterStatus, down: &[NodeId]) -> Vec<Finding> {
         });
     }
     if !has_lost_majority {
+        found.extend(expired_lease(status));
         found.extend(few_voters(status));
     }
     found
+}
+
+/// A leader that the other nodes answer stays the leader, however late they do.
+#[must_use]
+pub fn expired_lease(status: &ClusterStatus) -> Option<Finding> {
+    let (leader, _) = present_members(status).find(|(_, node)| node.lease_expired)?;
+    Some(Finding {
+        level: Level::Error,
+        kind: FindingKind::StoreLeaseExpired,
+        subject: subject(leader),
+        seen: "it leads and takes no writes, because a majority of the voters answers it too late"
+            .to_owned(),
+        expected: "answers within store.raft.election_timeout_min".to_owned(),
+        fix: "check the network and the disks of the nodes. If they are far apart, raise \
+              store.raft.election_timeout_min and store.raft.election_timeout_max on all nodes"
+            .to_owned(),
+    })
 }
 
 /// A store of several nodes that cannot lose a voter. With two voters, it stops more often than a store

@@ -40,8 +40,10 @@ pub struct NodeStatus {
     pub purged: Option<u64>,
     pub log_bytes: u64,
     pub disk_bytes: u64,
-    /// What a write to the log typically takes, with its fsync; 0 if the node's release does not say.
+    /// What a write to the log typically takes, with its fsync.
     pub fsync_ms: u64,
+    /// The node leads and takes no writes, because a majority answers it too late.
+    pub lease_expired: bool,
     /// Whether the node serves readers.
     pub ready: bool,
     /// Why the node is not ready.
@@ -83,14 +85,15 @@ impl From<v1::StoreNode> for NodeStatus {
             hash: node
                 .fingerprint
                 .map(|fingerprint| format!("{:016x}", fingerprint.hash)),
-            rules: node.rules.max(1),
-            rules_offered: node.rules_offered.max(1),
+            rules: node.rules,
+            rules_offered: node.rules_offered,
             blocks: Some(node.blocks).filter(|blocks| *blocks > 0),
             snapshot: node.snapshot,
             purged: node.purged,
             log_bytes: node.log_bytes,
             disk_bytes: node.disk_bytes,
             fsync_ms: node.fsync_ms,
+            lease_expired: node.lease_expired,
             ready: node.ready,
             reason: node.reason,
             age_ms: node.age_ms,

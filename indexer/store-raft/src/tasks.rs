@@ -196,7 +196,8 @@ fn note_metrics(node: &Node, metrics: &RaftMetrics<TypeConfig>) {
         ServerState::Leader => metrics.last_quorum_acked.map(|acked_at| acked_at.elapsed()),
         _ => None,
     };
-    node.cluster.health.set_leading(quorum_age);
+    let lease = node.cluster.settings.tuning.election_timeout_min;
+    node.cluster.health.set_leading(quorum_age, lease);
 
     if let Some(age) = quorum_age {
         // A leader has committed its whole log once it has applied it.

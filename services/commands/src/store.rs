@@ -5,7 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use common_server::config::host_port;
-use indexer_store_raft::{AdminClient, AdminError, ClusterStatus, MemberStatus, NodeStatus};
+use indexer_store_raft::{
+    AdminClient, AdminError, ClusterStatus, MemberStatus, NodeStatus, expired_lease,
+};
 use serde_json::{Value, json};
 use services_config::{ConfigArgs, Role};
 
@@ -132,7 +134,7 @@ async fn recover(
     Ok(())
 }
 
-/// Exits with status 1 if the store has no leader, or a node of another store answers for a member.
+/// Exits with status 1 if the store takes no writes, or a node of another store answers for a member.
 #[expect(clippy::print_stdout, reason = "the status is this command's output")]
 async fn status(admin: &AdminArgs) -> Result<ExitCode> {
     let status = ask(admin, async |client| client.status().await).await?;
@@ -143,7 +145,7 @@ async fn status(admin: &AdminArgs) -> Result<ExitCode> {
     }
 
     let has_foreign_node = status.nodes.iter().any(|member| status.is_foreign(member));
-    if status.leader_id.is_none() || has_foreign_node {
+    if status.leader_id.is_none() || expired_lease(&status).is_some() || has_foreign_node {
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
@@ -202,7 +204,10 @@ fn table(status: &ClusterStatus) -> String {
 
     let cluster = status.cluster.as_deref().unwrap_or("none");
     let leader = match status.leader_id {
-        Some(leader) => leader.to_string(),
+        Some(leader) => match expired_lease(status) {
+            Some(found) => format!("{leader}: {}; expected {}", found.seen, found.expected),
+            None => leader.to_string(),
+        },
         None if status.nodes.is_empty() => {
             "none: this node knows no store. Ask another node. With store.bootstrap the nodes \
              make one as soon as all answer; without, `kvatlas store init` does"

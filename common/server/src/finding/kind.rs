@@ -132,6 +132,8 @@ kinds! {
         StoreAddressUnused = "store_address_unused",
         /// Writes do not reach the leader
         StoreLeaderUnreachable = "store_leader_unreachable",
+        /// The leader takes no writes, because the other nodes answer too late
+        StoreLeaseExpired = "store_lease_expired",
         /// An fsync takes 200 ms or more
         StoreSlowDisk = "store_slow_disk",
         /// Blocks are left out

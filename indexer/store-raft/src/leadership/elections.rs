@@ -20,6 +20,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use indexer_store::fsync::SLOW_FSYNC;
+use openraft::raft::TransferLeaderRequest;
 use openraft::rt::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -31,7 +32,7 @@ use crate::rpc::client::{Member, within};
 use crate::rpc::wire;
 use crate::types::{LogId, NodeId, jitter};
 
-/// This module does its own pre-vote, which older nodes can answer.
+/// This module does its own pre-vote, which also allows for slow disks.
 const OPENRAFT_PRE_VOTE: bool = false;
 
 /// The answer to a pre-vote.
@@ -42,9 +43,6 @@ pub(crate) enum PreVoteAnswer {
     /// The candidate's log is shorter than the voter's, or the voter waits for its disk, and so may
     /// lack a leader's message. Other voters can still make a majority.
     LogBehind,
-    /// The candidate is not a voter in the responder's membership. Only releases with Raft format 3
-    /// send this.
-    NoVoter,
 }
 
 /// Campaigns whenever no leader is heard, until the node stops.
@@ -147,7 +145,7 @@ async fn pre_vote(cluster: &RaftCluster) -> bool {
                 granted.insert(id);
             }
             Some((_, Ok(PreVoteAnswer::LeaderHeard))) | None => return false,
-            Some((_, Ok(PreVoteAnswer::LogBehind | PreVoteAnswer::NoVoter) | Err(_))) => {}
+            Some((_, Ok(PreVoteAnswer::LogBehind) | Err(_))) => {}
         }
     }
 }
@@ -165,7 +163,7 @@ pub(crate) async fn answering(cluster: &RaftCluster) -> BTreeSet<NodeId> {
 }
 
 /// Whether the member answers from the directory that it was added with. A pre-vote for an empty log
-/// checks that, changes nothing, and is known to every release.
+/// checks that, and changes nothing.
 pub(super) async fn answers(cluster: &RaftCluster, member: &Member, limit: Duration) -> bool {
     ask(cluster, member, None, limit).await.is_ok()
 }
@@ -191,7 +189,8 @@ pub(crate) async fn take_over(
     last: Option<LogId>,
 ) -> Result<(), Status> {
     let raft = &cluster.raft;
-    if raft.server_metrics().borrow_watched().current_leader != Some(from) {
+    let server = raft.server_metrics().borrow_watched().clone();
+    if server.current_leader != Some(from) {
         return Err(Status::failed_precondition(
             "asked by a node that does not lead",
         ));
@@ -206,6 +205,10 @@ pub(crate) async fn take_over(
     }
 
     tracing::info!(leader = from, "the leader goes; standing for election");
-    let elected = raft.trigger().elect(OPENRAFT_PRE_VOTE).await;
-    elected.map_err(|error| Status::unavailable(error.to_string()))
+    // With a log position, openraft would also wait for this node's fsync, and give up on a slow disk.
+    let request = TransferLeaderRequest::new(server.vote, cluster.settings.node_id, None);
+    let started = raft.handle_transfer_leader(request).await;
+    started
+        .map_err(|error| Status::unavailable(error.to_string()))?
+        .map_err(|error| Status::failed_precondition(error.to_string()))
 }

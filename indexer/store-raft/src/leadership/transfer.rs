@@ -5,9 +5,11 @@
 //!  to campaign ─▶ vote for it, and follow
 //! ```
 //!
-//! For `timeout_min` after a leader's message, a follower refuses other candidates. The old leader
-//! may vote at once, so with up to three voters the successor has its majority immediately. With
-//! more voters, the leader first stops its heartbeats for `timeout_min`.
+//! For `timeout_min` after a leader's message, a follower refuses other candidates, unless their
+//! request names that leader's vote. The successor's request does, so the heartbeats go on.
+//!
+//! openraft's `transfer_leader` is not used at the leader. If the successor failed, only openraft's
+//! own election timer would let the leader take writes again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +70,8 @@ impl LeadershipTransfer {
                 return;
             }
 
-            // Without heartbeats the followers' leases expire, so that they may vote.
-            if self.cluster.voters().len() > 3 || tries > 0 {
+            // Without heartbeats the followers' leases expire, so that any voter may be elected.
+            if tries > 0 {
                 self.cluster.raft.runtime_config().heartbeat(false);
                 tokio::time::sleep(timeout).await;
             }
@@ -127,8 +129,8 @@ impl LeadershipTransfer {
     }
 }
 
-/// This node's vote, while it leads and has asked a successor to campaign. A leader that a majority
-/// answers grants only a vote request that names this vote.
+/// This node's vote, while it leads and has asked a successor to campaign. A successor of 0.6.0 does
+/// not name that vote itself, and a leader that a majority answers would refuse it.
 pub(crate) fn transferring_vote(cluster: &RaftCluster) -> Option<Vote> {
     cluster.health.successor()?;
     let vote = cluster.client.disk.latest_vote();

@@ -68,6 +68,8 @@ pub(crate) struct AppendQueue {
     sending: tokio::sync::Mutex<MessageLimit>,
     /// Whether a refusal by the member was logged.
     warned: AtomicBool,
+    /// Whether the last snapshot has failed. Further tries are not logged.
+    has_snapshot_failed: AtomicBool,
 }
 
 pub(crate) struct RaftMemberLink {
@@ -222,12 +224,11 @@ impl RaftNetworkV2<TypeConfig> for RaftMemberLink {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let request = wire::VoteRequest::new(request.vote, request.last_log_id);
+        let payload = wire::encode(&wire::VoteRequest::new(request.vote, request.last_log_id));
         let voted = async {
-            let (mut stub, call) = self
-                .links
-                .client
-                .call(&self.target, wire::encode(&request))?;
+            let (mut stub, mut call) = self.links.client.call(&self.target, payload)?;
+            call.get_mut().transfer_from =
+                request.leadership_transfer_from.as_ref().map(wire::encode);
             let reply = within(option.hard_ttl() + FSYNC_ALLOWANCE, stub.vote(call)).await?;
             self.links
                 .client
@@ -245,15 +246,28 @@ impl RaftNetworkV2<TypeConfig> for RaftMemberLink {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let sent = self.send_snapshot(vote, snapshot.snapshot);
-        tokio::select! {
-            closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = sent => sent.map_err(|status| {
-                self.links.metrics.rpc_failed("Snapshot");
-                tracing::warn!(target_node = self.target.id, "snapshot not sent: {status}");
-                StreamingError::Unreachable(Unreachable::new(&status))
-            }),
+        let target_node = self.target.id;
+        let has_failed = &self.queue.has_snapshot_failed;
+        if !has_failed.load(Ordering::Relaxed) {
+            let snapshot = &snapshot.snapshot.meta.snapshot_id;
+            tracing::info!(target_node, %snapshot, "sending a snapshot");
         }
+
+        let sent = tokio::select! {
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            sent = self.send_snapshot(vote, snapshot.snapshot) => sent,
+        };
+
+        let had_failed = has_failed.swap(sent.is_err(), Ordering::Relaxed);
+        match &sent {
+            Ok(_) => tracing::info!(target_node, "the snapshot is installed"),
+            Err(_) if had_failed => {}
+            Err(status) => tracing::warn!(target_node, "snapshot not sent: {status}"),
+        }
+        sent.map_err(|status| {
+            self.links.metrics.rpc_failed("Snapshot");
+            StreamingError::Unreachable(Unreachable::new(&status))
+        })
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -275,7 +289,6 @@ impl RaftMemberLink {
     ) -> Result<SnapshotResponse<TypeConfig>, Status> {
         let meta = snapshot.meta;
         let image = snapshot.snapshot;
-        tracing::info!(target_node = self.target.id, snapshot = %meta.snapshot_id, "sending a snapshot");
 
         let head = RaftSnapshotPiece {
             header: Some(self.links.client.header(&self.target)),

@@ -95,7 +95,7 @@ impl AppendEntriesResponse {
     }
 }
 
-/// openraft's request, without its field for leadership transfers.
+/// openraft's request. Its field for leadership transfers travels in `RaftCall`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteRequest {
     pub(crate) vote: Vote,
@@ -180,7 +180,7 @@ pub(crate) fn append_entries(
     let mut batches = batches.into_iter();
     let mut entries = Vec::with_capacity(head.entries.len());
 
-    // openraft relies on this, and a leader of 0.1.0 (Raft 4) can break it while it purges its log.
+    // openraft relies on this.
     let indexes = head.entries.iter().map(|entry| entry.log_id.index);
     let first = next_index(head.prev_log_id.as_ref());
     if !indexes.eq((first..=u64::MAX).take(head.entries.len())) {

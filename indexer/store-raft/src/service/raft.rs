@@ -280,10 +280,14 @@ impl StoreRaft for RaftService {
         }
         self.check_vote(from, &request.vote)?;
 
+        let transfer_from = match &call.transfer_from {
+            Some(vote) => Some(wire::decode(vote)?),
+            None => transferring_vote(&self.node.cluster),
+        };
         let request = VoteRequest {
             vote: request.vote,
             last_log_id: request.last_log_id,
-            leadership_transfer_from: transferring_vote(&self.node.cluster),
+            leadership_transfer_from: transfer_from,
         };
         let response = self.node.cluster.raft.vote(request).await;
         Ok(self.reply(&response.map_err(stopped)?))

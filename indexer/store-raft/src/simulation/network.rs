@@ -28,6 +28,8 @@ pub(super) struct Network {
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// The share of messages that are lost. As many again are late, so that others overtake them.
     pub(super) loss: f64,
+    /// Is added to the time of every message.
+    pub(super) latency: Duration,
     /// By machine, a token of which each unanswered append to it holds a clone.
     open_appends: BTreeMap<usize, Arc<()>>,
 }
@@ -119,10 +121,10 @@ impl Channel {
 /// One message's way between two machines.
 async fn travel(machines: Option<(usize, usize)>) -> Result<(), Status> {
     let world = world();
-    let (cut, loss) = {
+    let (cut, loss, latency) = {
         let network = world.network.lock();
         let cut = machines.is_some_and(|pair| network.cuts.contains(&pair));
-        (cut, network.loss)
+        (cut, network.loss, network.latency)
     };
     if cut {
         sleep(KEEP_ALIVE).await;
@@ -130,7 +132,7 @@ async fn travel(machines: Option<(usize, usize)>) -> Result<(), Status> {
     }
 
     let late = world.chance(loss);
-    sleep(world.millis(if late { 50..=2000 } else { 1..=4 })).await;
+    sleep(latency + world.millis(if late { 50..=2000 } else { 1..=4 })).await;
     if world.chance(loss) {
         return Err(reset());
     }

@@ -66,6 +66,11 @@ async fn ready(fleet: &mut Fleet, id: NodeId) -> Outcome {
     expect(fleet, &format!("node {id} serves"), serves).await
 }
 
+fn highest_term(fleet: &Fleet) -> u64 {
+    let terms = fleet.running().map(|(_, store)| store.status().term);
+    terms.max().expect("a node runs")
+}
+
 fn machine(id: NodeId) -> usize {
     id as usize - 1
 }
@@ -104,6 +109,23 @@ fn refusal(result: Result<(), AdminError>) -> RefusalReason {
         Err(AdminError::Refused { reason, .. }) => reason,
         other => panic!("not refused: {other:?}"),
     }
+}
+
+#[test]
+fn leadership_transfers_among_five_voters_take_one_term_each() {
+    play(5, true, async |fleet| {
+        first_leads(fleet).await;
+        let first_term = highest_term(fleet);
+
+        for id in (1..=5).cycle().skip(1).take(24) {
+            let transfer = admin(fleet, 1).transfer(Some(id)).await;
+            transfer.expect("the node leads");
+            append(fleet, 1).await?;
+        }
+
+        assert_eq!(highest_term(fleet), first_term + 24);
+        Ok(())
+    });
 }
 
 #[test]

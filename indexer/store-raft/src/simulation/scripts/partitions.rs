@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{admin, append, expect, first_leads, machine, node, play, ready, restart};
+use crate::expired_lease;
 use crate::simulation::disk::HANGS;
+use crate::simulation::fleet::Fleet;
 use crate::simulation::host::world;
 use crate::simulation::liveness::expect_appends;
 use crate::simulation::schedule::calm;
@@ -30,6 +32,27 @@ fn a_leader_that_reaches_one_of_four_lets_the_majority_elect() {
         fleet.kill(machine(5), None);
         cut(&[(1, 3), (3, 1), (1, 4), (4, 1)]);
         expect_appends(fleet, &machines(&[2, 3, 4])).await
+    });
+}
+
+#[test]
+fn leader_on_slow_links_reports_its_expired_lease_until_writes_resume() {
+    play(3, true, async |fleet| {
+        first_leads(fleet).await;
+        let is_expired = |fleet: &Fleet| node(fleet, 1).expect("it runs").status().lease_expired;
+
+        world().network.lock().latency = Duration::from_millis(250);
+        append(fleet, 2).await?;
+        assert!(!fleet.wait(Duration::from_secs(15), is_expired).await?);
+
+        world().network.lock().latency = Duration::from_millis(450);
+        expect(fleet, "the lease is reported", is_expired).await?;
+        let status = node(fleet, 1).expect("it runs").cluster_status().await;
+        let found = expired_lease(&status).expect("a finding");
+        assert!(found.fix.contains("store.raft.election_timeout_min"));
+
+        world().network.lock().latency = Duration::ZERO;
+        expect(fleet, "the report ends", |fleet| !is_expired(fleet)).await
     });
 }
 

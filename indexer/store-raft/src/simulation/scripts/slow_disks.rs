@@ -8,7 +8,9 @@ use indexer_store::IndexWriter;
 use proto_model::Batch;
 use tokio::time::{Instant, sleep};
 
-use super::{Outcome, admin, append, first_leads, machine, node, play, ready, restart};
+use super::{
+    Outcome, admin, append, first_leads, highest_term, machine, node, play, ready, restart,
+};
 use crate::simulation::disk::HANGS;
 use crate::simulation::fleet::Fleet;
 use crate::simulation::host::world;
@@ -19,11 +21,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn slow_disk(id: NodeId, fsync: Duration) {
     world().fsyncs.lock().insert(machine(id), fsync);
-}
-
-fn highest_term(fleet: &Fleet) -> u64 {
-    let terms = fleet.running().map(|(_, store)| store.status().term);
-    terms.max().expect("a node runs")
 }
 
 /// Makes node 1 the leader, and returns its term.

@@ -32,6 +32,7 @@ fn call(cluster: Option<u64>, directory: u64, payload: Vec<u8>) -> Request<RaftC
     let mut request = Request::new(RaftCall {
         header: Some(header),
         payload: payload.into(),
+        transfer_from: None,
     });
     let ahead = format!("{directory:016x}").parse().expect("plain");
     request.metadata_mut().insert("kvatlas-directory", ahead);
@@ -106,9 +107,11 @@ async fn snapshot_with_entries_of_a_later_leader_than_its_sender_is_refused() {
     };
     let head = (Vote::new_committed(term + 1, 99), meta, None::<u64>, 0_u64);
     let head = postcard::to_vec(&head).expect("encoded");
-    let pieces = call(None, directory, head).map(|RaftCall { header, payload }| {
-        tokio_stream::once(RaftSnapshotPiece { header, payload })
-    });
+    let pieces = call(None, directory, head).map(
+        |RaftCall {
+             header, payload, ..
+         }| { tokio_stream::once(RaftSnapshotPiece { header, payload }) },
+    );
     let refusal = client.install_snapshot(pieces).await.expect_err("refused");
 
     assert!(refusal.message().contains("not from the log"), "{refusal}");
