@@ -7,6 +7,7 @@ use std::net::{AddrParseError, IpAddr};
 use std::ops::Range;
 use std::time::Duration;
 
+use common_server::config::host_port::local_host_and_port;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -384,9 +385,7 @@ fn bootstrap_port(server_info: &Value) -> Option<u16> {
 /// Splits ZeroMQ's `tcp://host:port`. `None` for other transports and for port 0.
 fn tcp_host_and_port(endpoint: &Value) -> Option<(&str, u16)> {
     let address = endpoint.as_str()?.strip_prefix("tcp://")?;
-    let (host, port) = address.rsplit_once(':')?;
-    let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
-    Some((host, port))
+    local_host_and_port(address).filter(|(_, port)| *port > 0)
 }
 
 fn topic(settings: &Value) -> Option<String> {

@@ -296,6 +296,8 @@ fn split(address: &str) -> (&str, Option<&str>) {
     let Some(address) = address.strip_prefix("https://") else {
         return (address.strip_prefix("http://").unwrap_or(address), None);
     };
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    (address, Some(host.trim_matches(['[', ']'])))
+    (
+        address,
+        Some(common_server::config::host_port::server_name(address)),
+    )
 }

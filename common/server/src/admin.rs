@@ -30,7 +30,7 @@ pub fn router(metrics: Metrics, readiness: Readiness) -> Router {
 /// Serves an OpenAPI description, which is written in YAML, as JSON and with this build's version.
 pub fn openapi(yaml: &'static str) -> Router {
     let describe = move || async move {
-        let mut description = serde_yaml_ng::from_str::<serde_json::Value>(yaml)
+        let mut description = crate::config::yaml::parse(yaml)
             .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
         description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
         Ok::<_, (StatusCode, String)>(Json(description))

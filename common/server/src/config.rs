@@ -9,19 +9,18 @@
 mod address;
 pub mod host_port;
 mod key_path;
-mod lines;
 mod missing_values;
+mod outline;
 mod read;
 mod relative_paths;
 mod sources;
 mod text;
 mod units;
 mod validation;
+pub mod yaml;
 
 pub use address::{BindError, ListenAddress};
-pub use sources::{
-    MAX_FILE_BYTES, OPEN_BRACKETS_MAX, Sources, is_nested_too_deeply, stray_characters, to_yaml,
-};
-pub use text::{decode_text, entries, from_home, read_bounded, read_text};
+pub use sources::{MAX_FILE_BYTES, Sources};
+pub use text::{decode_text, decode_text_lossily, entries, from_home, read_bounded, read_text};
 pub use units::{ByteSize, HumanDuration, byte_size, human_duration};
 pub use validation::{Origin, ValidationError, ValidationErrors};

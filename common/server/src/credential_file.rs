@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{decode_text, read_bounded};
+use crate::config::{decode_text_lossily, read_bounded};
 
 /// Enough for a million keys.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -22,10 +22,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// `EIO`, `ENOMEM`, `ENFILE` and `EMFILE`.
 const SYSTEM_FAULTS: [i32; 4] = [5, 12, 23, 24];
 
-/// A byte that is not UTF-8 becomes U+FFFD, so that it spoils only its own line.
 pub fn read_blocking(path: &Path) -> io::Result<String> {
-    let bytes = read_bounded(path, FILE_BYTES_MAX)?;
-    decode_text(&bytes).or_else(|_| decode_text(String::from_utf8_lossy(&bytes).as_bytes()))
+    Ok(decode_text_lossily(&read_bounded(path, FILE_BYTES_MAX)?))
 }
 
 /// As [`read_blocking`]. A file that hangs holds up no other task.

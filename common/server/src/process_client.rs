@@ -16,6 +16,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use crate::access::TokenFile;
+use crate::config::host_port::server_name;
 use crate::tls::ClientTlsPaths;
 
 /// Asks the processes behind one URL. Callers set their own timeouts.
@@ -35,10 +36,7 @@ impl ProcessHttpClient {
     pub fn new(url: &str, name: Option<&str>, tls: ClientTlsPaths, token: Option<PathBuf>) -> Self {
         let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
         let authority = authority.trim_end_matches('/');
-        let host = authority
-            .rsplit_once(':')
-            .map_or(authority, |(host, _port)| host);
-        let name = name.unwrap_or_else(|| host.trim_matches(['[', ']']));
+        let name = name.unwrap_or_else(|| server_name(authority));
 
         Self {
             authority: authority.to_owned(),

@@ -328,8 +328,8 @@ async fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
             source,
         })?;
 
-    // Text before a PEM block may be in any encoding, so undecodable bytes are kept as they are.
-    Ok(crate::config::decode_text(&pem).map_or(pem, String::into_bytes))
+    // Text before a PEM block may be in any encoding.
+    Ok(crate::config::decode_text_lossily(&pem).into_bytes())
 }
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use indexer_store::host_and_port;
+use common_server::config::host_port::host_and_port;
 use openraft::ChangeMembers;
 use proto_api::v1::{StoreMember, StoreRefusal, StoreRefusalReason};
 use tokio::sync::Semaphore;

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use common_server::config::host_port::host_and_port;
 use common_server::config::{ByteSize, HumanDuration, ValidationErrors, human_duration};
 use common_server::tls::TlsClient;
-use indexer_store::{StateSettings, host_and_port};
+use indexer_store::StateSettings;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::DiskSettings;

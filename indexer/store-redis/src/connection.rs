@@ -5,16 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::config::host_port::host_and_port;
+use common_server::credential_file;
 use common_server::dns::{LOOKUP_TIMEOUT, name_moved};
-use indexer_store::host_and_port;
 use redis::aio::MultiplexedConnection;
 use redis::io::AsyncDNSResolver;
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, IntoConnectionInfo,
     RedisConnectionInfo, RedisFuture, TlsCertificates,
 };
-use tokio::fs::File;
-use tokio::io::AsyncReadExt;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -204,18 +203,10 @@ async fn certificates(tls: &TlsSettings) -> Result<TlsCertificates, LinkError> {
     Ok(certificates)
 }
 
-/// The largest password, certificate or key file that is read, in bytes.
-const FILE_MAX: u64 = 1 << 20;
-
 /// Reads a file anew for each connection, since passwords and certificates are renewed.
 async fn read_file(path: &Path) -> Result<String, LinkError> {
-    let read = async {
-        let mut text = String::new();
-        let file = File::open(path).await?;
-        file.take(FILE_MAX).read_to_string(&mut text).await?;
-        std::io::Result::Ok(text.trim_start_matches('\u{feff}').to_owned())
-    };
-    read.await
+    credential_file::read(path)
+        .await
         .map_err(|error| LinkError::Redis(format!("{}: {error}", path.display())))
 }
 

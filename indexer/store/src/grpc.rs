@@ -10,18 +10,17 @@
 
 mod client;
 mod expected_store;
+mod known_deltas;
 mod metrics;
-mod older_readers;
 mod server;
 mod writer_lease;
 
+use common_server::config::host_port::host_and_port;
 use tonic::transport::Endpoint;
-
-use crate::settings::host_and_port;
 
 pub use client::{RemoteSettings, RemoteStore, call_failure};
 pub use expected_store::ExpectedStore;
-pub use older_readers::requested_watch;
+pub use known_deltas::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
 
 /// The metadata by which a writer says that it renews leases itself.

@@ -31,7 +31,7 @@ pub mod snapshot_file {
 }
 
 pub use agreement::{
-    AgreementFindings, ConfigurationOffer, STORE_FORMAT, configuring, negotiate, report_divergence,
+    AgreementFindings, ConfigurationOffer, configuring, negotiate, report_divergence,
 };
 pub use backup_http::{backup_route, copy_index};
 pub use batch::{batch_weight, needs_store_time, stamped};
@@ -46,7 +46,7 @@ pub use seam::{
     WatchItem, WatchStream,
 };
 pub use settings::{
-    EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings, host_and_port,
+    EmbeddedSettings, InvalidSettings, JournalSettings, LoadProgress, StateSettings,
 };
 pub use source::{Backend, RedisMode, RedisSource, RedisUrl, StoreSource, StoreTls, WITH_TLS};
 pub use watched_state::{

@@ -160,18 +160,6 @@ pub struct InvalidSettings {
     pub errors: Vec<String>,
 }
 
-/// Host and port of `host:port`. An IPv6 host keeps its brackets.
-#[must_use]
-pub fn host_and_port(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    let port = port
-        .parse()
-        .ok()
-        .filter(|number| *number != 0 && port.len() <= 5)?;
-    let fits = (1..=proto_api::limits::HOST_BYTES).contains(&host.len());
-    (fits && !host.contains(['/', ' ', '@'])).then_some((host, port))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,22 +172,5 @@ mod tests {
         let reader = progress.clone();
         reader.add(20_000_000);
         assert_eq!(progress.to_string(), "reading the store: 25 % of 80 MB");
-    }
-
-    #[test]
-    fn address_splits_into_valid_host_and_port() {
-        assert_eq!(host_and_port("[::1]:6379"), Some(("[::1]", 6379)));
-        assert_eq!(host_and_port("redis:6379"), Some(("redis", 6379)));
-
-        for bad in [
-            "redis",
-            ":6379",
-            "redis:0",
-            "redis:x",
-            "a b:1",
-            "http://a:1",
-        ] {
-            assert_eq!(host_and_port(bad), None, "{bad}");
-        }
     }
 }

@@ -20,7 +20,6 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common_server::no_proxy::https_proxy_for;
 use futures::future::BoxFuture;
 use http::Uri;
 use http::header::{HeaderValue, USER_AGENT};
@@ -146,7 +145,7 @@ async fn client(access: Option<Config>) -> Result<(Client, String), AccessError>
             let inferred = Config::infer().await;
             let mut config =
                 inferred.map_err(|error| AccessError::Infer(errors::describe(&error)))?;
-            config.proxy_url = kubeconfig_proxy(&config.cluster_url);
+            config.proxy_url = kubeconfig_proxy().or(config.proxy_url);
             config
         }
     };
@@ -177,20 +176,15 @@ fn trim_token(config: &mut Config) -> Result<(), AccessError> {
     Ok(())
 }
 
-/// The `proxy-url` of the kubeconfig's current cluster, or else the proxy of the environment.
-/// A pod without a kubeconfig uses none.
-///
-/// kube 5.0 chooses wrongly, because it looks for the proxy's own host in `NO_PROXY`.
-fn kubeconfig_proxy(api_server: &Uri) -> Option<Uri> {
+/// The `proxy-url` of the kubeconfig's current cluster. kubectl uses it whatever `NO_PROXY` says, but
+/// kube 5.3 does not.
+fn kubeconfig_proxy() -> Option<Uri> {
     let file = Kubeconfig::read().ok()?;
     let current = file.current_context?;
     let context = file.contexts.into_iter().find(|one| one.name == current)?;
     let name = context.context?.cluster;
     let cluster = file.clusters.into_iter().find(|one| one.name == name)?;
-
-    let own_proxy = cluster.cluster?.proxy_url.filter(|url| !url.is_empty());
-    let proxy = own_proxy.or_else(|| https_proxy_for(api_server))?;
-    proxy.parse().ok()
+    cluster.cluster?.proxy_url?.parse().ok()
 }
 
 /// Everything that a picker reads from Kubernetes, as API group and plural. It needs

@@ -101,6 +101,10 @@ impl<'de> Visitor<'de> for TargetsVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> serde_json::Result<Rewrites> {
+        serde_json::from_value(common_server::config::yaml::parse(text).unwrap())
+    }
     use crate::{Criticality, Discovery, ModelRoutingRule, PoolControl, SystemResolver};
 
     #[test]
@@ -111,7 +115,7 @@ mod tests {
             ("{q: {a: 0}}", false),
             ("{'gpt-*': {a: 1}}", false),
         ] {
-            let rewrites: Rewrites = serde_yaml_ng::from_str(text).unwrap();
+            let rewrites: Rewrites = parse(text).unwrap();
             let mut errors = ValidationErrors::new();
             rewrites.validate(&mut errors);
             assert_eq!(errors.is_empty(), is_valid, "{text}");
@@ -121,7 +125,7 @@ mod tests {
     #[test]
     fn rewrite_without_weights_gets_an_error_with_an_example() {
         for text in ["{q: q2}", "{q: [q2, q3]}"] {
-            let error = serde_yaml_ng::from_str::<Rewrites>(text).unwrap_err();
+            let error = parse(text).unwrap_err();
             assert!(error.to_string().contains("as in {v2: 1}"), "{error}");
         }
     }
@@ -141,7 +145,7 @@ mod tests {
         let (_pool, control) =
             PoolControl::start(source, Vec::new(), Arc::new(SystemResolver)).await;
 
-        control.set_rewrites(&serde_yaml_ng::from_str("{chat: {v2: 1}, '*': {v1: 1}}").unwrap());
+        control.set_rewrites(&parse("{chat: {v2: 1}, '*': {v1: 1}}").unwrap());
         let all = control.view();
         for view in [&all, &all.pools[0]] {
             assert_eq!(view.targets_of("chat")[0].name, "v2");

@@ -72,7 +72,10 @@ pub struct Clock(Arc<dyn Fn() -> i64 + Send + Sync>);
 impl Clock {
     /// The system's clock in the process's time zone (`TZ`, or else `/etc/localtime`), as in Python.
     pub fn system() -> Self {
-        Self::from_fn(|| chrono::Local::now().naive_local().and_utc().timestamp())
+        Self::from_fn(|| {
+            let now = jiff::ZonedDateTime::now();
+            now.timestamp().as_second() + i64::from(now.offset().seconds())
+        })
     }
 
     /// Any clock: local seconds since 1970-01-01T00:00.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use common_server::config::{decode_text, entries, read_bounded, read_text};
+use common_server::config::{decode_text_lossily, entries, read_bounded, read_text};
 use common_server::finding::with_causes;
 use common_server::tls::{TlsSettingNames, crypto_provider, system_authorities};
 use futures::future::BoxFuture;
@@ -312,7 +312,7 @@ impl ConnectionArgs {
         };
         let pem = read_bounded(path, ANSWER_LIMIT as u64)
             .with_context(|| format!("--ca {}", path.display()))?;
-        Ok(Some(decode_text(&pem).map_or(pem, String::into_bytes)))
+        Ok(Some(decode_text_lossily(&pem).into_bytes()))
     }
 
     fn http_authorities(&self) -> Result<RootCerts> {

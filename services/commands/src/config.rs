@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
 use common_server::access::{check_clients, read_keys};
-use common_server::config::{ValidationErrors, to_yaml};
+use common_server::config::{ValidationErrors, yaml};
 use common_server::finding::Finding;
 use common_server::tls::{ClientTlsPaths, ReloadingServerCertificate, TlsClient, TlsSource};
 use router_decision::PickerSettings;
@@ -55,7 +55,7 @@ pub(crate) async fn run(action: &ConfigAction) -> Result<ExitCode> {
             if *json {
                 println!("{}", serde_json::to_string(&config)?);
             } else {
-                print!("{}", to_yaml(&config)?);
+                print!("{}", yaml::to_string(&config)?);
             }
         }
     }

@@ -9,7 +9,6 @@ use services_config::{Config, ConfigArgs, Role};
 
 use crate::addresses::{configured_urls, first_listening, is_listening, url_with_port};
 use crate::cli::{ClientCommand, ConnectionArgs, PoolAction};
-use crate::why::percent_encoded;
 
 /// The manual's `gateway.admin_http` for a gateway that shares its host with a scorer.
 const GATEWAY_BESIDE_SCORER_PORT: u16 = 8091;
@@ -30,7 +29,7 @@ enum PortOwner {
     Nobody,
     Picker,
     OtherRole,
-    /// Another program, an older release, or a process that needs TLS.
+    /// Another program, or a process that needs TLS.
     Unknown,
 }
 
@@ -154,7 +153,7 @@ async fn url_for(
 }
 
 async fn is_drained(endpoint: &str, ask: &ConnectionArgs, process: &str) -> bool {
-    let endpoint: String = endpoint.bytes().map(percent_encoded).collect();
+    let endpoint: String = form_urlencoded::byte_serialize(endpoint.as_bytes()).collect();
     let url = format!("{process}/v1/pool/drains?endpoint={endpoint}");
     let Ok((200, text)) = ask.get(&url).await else {
         return false;

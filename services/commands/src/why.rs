@@ -131,7 +131,7 @@ async fn fetch_decisions(args: &WhyArgs, limit: usize) -> Result<Decisions> {
         if let Some(value) = value {
             url += &format!("&{parameter}=");
             // Pickers report only the beginning of a long name.
-            url.extend(truncated(value).bytes().map(percent_encoded));
+            url.extend(form_urlencoded::byte_serialize(truncated(value).as_bytes()));
         }
     }
 
@@ -141,15 +141,6 @@ async fn fetch_decisions(args: &WhyArgs, limit: usize) -> Result<Decisions> {
         }
         (404, _) => bail!("{url}: no decisions there; ask a scorer, or give this process --scorer"),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
-    }
-}
-
-pub(super) fn percent_encoded(byte: u8) -> String {
-    match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
     }
 }
 
@@ -689,11 +680,6 @@ mod tests {
         assert!(
             text.contains("10.0.0.1:8000      64  0.875  0.500"),
             "{text}"
-        );
-
-        assert_eq!(
-            "a b/é".bytes().map(percent_encoded).collect::<String>(),
-            "a%20b%2F%C3%A9"
         );
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use common_server::config::read_bounded;
 use common_server::memory;
-use common_server::no_proxy::bypasses_proxy;
+use common_server::proxy::bypasses_proxy;
 use indexer_ingest::{EngineKind, IngestSettings};
 use indexer_store::{Backend, EmbeddedSettings, MemoryCapacity};
 use proto_model::Medium;

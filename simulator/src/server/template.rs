@@ -125,7 +125,7 @@ fn tojson(Serde(value): Serde<Value>, options: Kwargs) -> Result<String, Error> 
 
 fn strftime_now(format: &str) -> Result<String, Error> {
     let mut text = String::new();
-    write!(text, "{}", chrono::Local::now().format(format))?;
+    write!(text, "{}", jiff::ZonedDateTime::now().strftime(format))?;
     Ok(text)
 }
 

@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::io;
-use std::net::Ipv6Addr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 use tokio::net::TcpListener;
 
+use super::host_port::{local_host_and_port, plain};
 use super::units::ParseVisitor;
 
 /// `host:port`, or a port alone. An empty host or `*` means every interface, IPv4 and IPv6; port 0 lets the system
@@ -74,22 +74,12 @@ impl ListenAddress {
             return Some(Self::any(port));
         }
 
-        let text = super::host_port::plain(text);
-        let (host, port) = text.rsplit_once(':')?;
-        let host = match host.strip_prefix('[') {
-            Some(bracketed) => {
-                let inner = bracketed.strip_suffix(']')?;
-                inner.parse::<Ipv6Addr>().ok()?;
-                inner
-            }
-            None if host.contains([':', '/', ' ', '[', ']']) => return None,
-            None if host == "*" => "",
-            None => host,
-        };
-
+        let text = plain(text);
+        let (host, port) = local_host_and_port(&text)?;
+        let host = if host == "*" { "" } else { host };
         Some(Self {
-            host: host.to_owned(),
-            port: port.parse().ok()?,
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
         })
     }
 }

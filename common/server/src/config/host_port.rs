@@ -2,9 +2,13 @@
 
 use std::net::Ipv6Addr;
 
+use hyper::http::uri::Authority;
 use serde::{Deserialize, Deserializer};
 
 use super::ValidationErrors;
+
+/// The limit of DNS.
+const HOST_BYTES_MAX: usize = 255;
 
 const WANT: &str = "host:port, such as store-1:7400 or 10.0.0.1:7400";
 
@@ -91,24 +95,35 @@ pub fn check_url(path: impl Into<String>, text: &str, errors: &mut ValidationErr
 }
 
 pub fn is_host_port(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    is_host(host) && port.parse::<u16>().is_ok_and(|port| port > 0)
+    host_and_port(text).is_some()
 }
 
-/// Accepts a name, an IPv4 address, or an IPv6 address in brackets.
-fn is_host(host: &str) -> bool {
-    if let Some(bracketed) = host.strip_prefix('[') {
-        return bracketed
-            .strip_suffix(']')
-            .is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok());
-    }
+/// Splits an address to connect to. An IPv6 host keeps its brackets.
+#[must_use]
+pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
+    local_host_and_port(text).filter(|(host, port)| !matches!(*host, "" | "*") && *port > 0)
+}
 
-    let is_forbidden = |character: char| {
-        character.is_whitespace() || character.is_control() || ":/*@[]".contains(character)
+/// Splits an address to listen on, whose host may also be empty or `*`, and whose port may be 0.
+#[must_use]
+pub fn local_host_and_port(text: &str) -> Option<(&str, u16)> {
+    let authority: Authority = text.parse().ok()?;
+    let host = text
+        .strip_suffix(authority.port()?.as_str())?
+        .strip_suffix(':')?;
+
+    let is_valid = match host.strip_prefix('[') {
+        Some(bracketed) => bracketed.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
+        None => host == authority.host() && host.len() <= HOST_BYTES_MAX,
     };
-    !host.is_empty() && !host.contains(is_forbidden)
+    is_valid.then_some((host, authority.port_u16()?))
+}
+
+/// The name that the certificate of `host:port`, or of a host alone, must have.
+#[must_use]
+pub fn server_name(address: &str) -> &str {
+    let host = host_and_port(address).map_or(address, |(host, _)| host);
+    host.trim_matches(['[', ']'])
 }
 
 #[cfg(test)]
@@ -152,6 +167,9 @@ mod tests {
             "::1:7400",
             "[x]:1",
             "*:7400",
+            "me@store-1:7400",
+            "store 1:7400",
+            "store/1:7400",
         ] {
             assert!(!is_host_port(text), "{text}");
         }

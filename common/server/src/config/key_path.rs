@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The deepest nesting of sections and lists.
-pub(super) const MAX_DEPTH: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// A path of keys from the root of the configuration. Elements of a list are
 /// numbers. Keys that contain a dot are written in double quotes.

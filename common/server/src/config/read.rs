@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use serde_path_to_error::{Path, Segment};
-use serde_yaml_ng::Value;
 
 use super::key_path::KeyPath;
 use super::text::from_home;
-use super::validation::{NO_BREAK_SPACE, ValidationErrors};
+use super::validation::ValidationErrors;
+use super::yaml::{self, NO_BREAK_SPACE};
 
 /// Deserialization gives up after this many attempts: such a file is not a KVAtlas configuration.
 const ERRORS_MAX: usize = 200;
@@ -165,8 +166,10 @@ impl PrunedSettingsTree {
 
         let parent = self.value_mut(&setting);
         let was_removed = match (parent, last) {
-            (Some(Value::Mapping(section)), Segment::Map { key }) => section.remove(key).is_some(),
-            (Some(Value::Sequence(list)), Segment::Seq { index }) if index < list.len() => {
+            (Some(Value::Object(section)), Segment::Map { key }) => {
+                section.shift_remove(&key).is_some()
+            }
+            (Some(Value::Array(list)), Segment::Seq { index }) if index < list.len() => {
                 list.remove(index);
                 true
             }
@@ -193,11 +196,13 @@ fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option
         (Value::Number(_) | Value::Bool(_) | Value::Null, "a string" | "path string") => {
             raw_text.map(Value::String)
         }
+        (Value::Null, "a sequence") => Some(json!([])),
+        (Value::Null, want) if want == "a map" || want.starts_with("struct ") => Some(json!({})),
         (Value::Number(_), "a sequence") => Some(list(&raw_text?)),
         (Value::String(text), "a sequence") => Some(list(text)),
         (Value::String(text), "a boolean") => text.trim().parse().ok().map(Value::Bool),
         (Value::String(text), want) if is_number_type(want) => {
-            text.trim().parse().ok().map(Value::Number)
+            yaml::parse(text).ok().filter(Value::is_number)
         }
         (Value::String(text), want) => names_in(want)
             .into_iter()
@@ -220,8 +225,8 @@ fn expand_homes(value: &mut Value) {
         Value::String(text) if text.starts_with("~/") => {
             *text = from_home(text.as_ref()).to_string_lossy().into_owned();
         }
-        Value::Sequence(list) => list.iter_mut().for_each(expand_homes),
-        Value::Mapping(section) => section.values_mut().for_each(expand_homes),
+        Value::Array(list) => list.iter_mut().for_each(expand_homes),
+        Value::Object(section) => section.values_mut().for_each(expand_homes),
         _ => {}
     }
 }
@@ -235,9 +240,8 @@ fn shown(value: Option<&Value>) -> String {
             Some((end, _)) => format!("{:?}...", &text[..end]),
             None => format!("{text:?}"),
         },
-        Some(Value::Sequence(_)) => "a list".to_owned(),
-        Some(Value::Mapping(_)) => "a section".to_owned(),
-        Some(Value::Tagged(tagged)) => format!("the tag {}", tagged.tag),
+        Some(Value::Array(_)) => "a list".to_owned(),
+        Some(Value::Object(_)) => "a section".to_owned(),
     }
 }
 
@@ -262,7 +266,7 @@ fn in_words(want: &str) -> String {
         "a nonzero u16" | "a nonzero u32" | "a nonzero u64" | "a nonzero usize" => {
             "a whole number, 1 or more"
         }
-        "a Value::Tag enum" => "the name of one alternative",
+        "string or map" => "the name of one alternative",
         other if other.starts_with("struct ") => "a section with keys",
         other => match names_in(other).as_slice() {
             [] => other,
@@ -306,8 +310,7 @@ fn hint(path: &str, key: &str, known: &[&str], defaults: &Value) -> String {
 
 /// Adds the path of every setting named `key` in `section` or below it to `found`.
 fn find_key(key: &str, section: &Value, section_path: &KeyPath, found: &mut Vec<KeyPath>) {
-    for (name, value) in section.as_mapping().into_iter().flatten() {
-        let Some(name) = name.as_str() else { continue };
+    for (name, value) in section.as_object().into_iter().flatten() {
         let path = section_path.child(name);
         find_key(key, value, &path, found);
         if name == key {

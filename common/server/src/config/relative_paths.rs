@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use serde_yaml_ng::Value;
+use serde_json::Value;
 
 /// Rewrites the paths at `setting` that exist in `folder` but not in the working directory. The
 /// working directory comes first, because released configurations rely on it.
 pub(super) fn find_in(folder: &Path, setting: &str, tree: &mut Value) {
     match tree {
-        Value::Sequence(list) => {
+        Value::Array(list) => {
             for element in list {
                 find_in(folder, setting, element);
             }
         }
-        Value::Mapping(section) => {
+        Value::Object(section) => {
             let (key, below) = setting.split_once('.').unwrap_or((setting, ""));
             if let Some(value) = section.get_mut(key) {
                 find_in(folder, below, value);

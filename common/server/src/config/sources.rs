@@ -5,20 +5,19 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_yaml_ng::{Mapping, Value};
+use serde_json::{Map, Value};
 
-use super::key_path::{KeyPath, MAX_DEPTH};
-use super::lines::{line_of, nearest_line_of};
-use super::missing_values::{bare_keys, joined_entries, key_text};
+use super::key_path::KeyPath;
+use super::missing_values::joined_entries;
+use super::outline::Outline;
 use super::read::read_all;
 use super::relative_paths;
 use super::text::{from_home, read_text};
-use super::validation::{NO_BREAK_SPACE, Origin, ValidationErrors};
+use super::validation::{Origin, ValidationErrors};
+use super::yaml;
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The deepest nesting of brackets. Parsing time is quadratic in it.
-pub const OPEN_BRACKETS_MAX: usize = 1_000;
 const ENV_PREFIX: &str = "KVATLAS__";
 const NULLS: [&str; 4] = ["null", "Null", "NULL", "~"];
 
@@ -37,11 +36,6 @@ struct SettingOverride {
     path: Result<KeyPath, &'static str>,
     text: String,
     origin: Origin,
-}
-
-/// The settings as YAML that [`Sources::load`] reads back.
-pub fn to_yaml<T: Serialize>(settings: &T) -> Result<String, serde_yaml_ng::Error> {
-    serde_yaml_ng::to_string(settings)
 }
 
 impl Sources {
@@ -110,7 +104,7 @@ impl Sources {
         check: impl FnOnce(&T, &mut ValidationErrors),
     ) -> Result<T, ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        let defaults = serde_yaml_ng::to_value(T::default()).unwrap_or(Value::Null);
+        let defaults = serde_json::to_value(T::default()).unwrap_or(Value::Null);
 
         // An unreadable file is reported alone: any setting that seems to be missing may be in it.
         let (text, file_tree) = match &self.file {
@@ -118,7 +112,7 @@ impl Sources {
             None => (String::new(), Value::Null),
         };
 
-        let mut tree = normalise(file_tree, &defaults);
+        let mut tree = without_bare_lists(file_tree, &defaults);
         let file = self.file.as_deref().map(from_home);
         if let Some(folder) = file.as_deref().and_then(Path::parent) {
             for setting in self.path_settings {
@@ -126,12 +120,13 @@ impl Sources {
             }
         }
 
-        let mut bare = bare_keys(&text, KeyPath::root());
+        let outline = Outline::of(&text, &KeyPath::root());
+        let mut bare = outline.bare_keys.clone();
         let mut applied = BTreeMap::new();
         for setting in self.environment.iter().chain(&self.overrides) {
             if let Some(path) = apply(&mut tree, setting, &defaults, &mut errors) {
-                if !is_nested_too_deeply(&setting.text) {
-                    bare.extend(bare_keys(&setting.text, path.clone()));
+                if yaml::parse(&setting.text).is_ok() {
+                    bare.extend(Outline::of(&setting.text, &path).bare_keys);
                 }
                 applied.insert(path, setting);
             }
@@ -151,7 +146,7 @@ impl Sources {
             let path: KeyPath = path.parse().ok()?;
             match path.with_ancestors().find_map(|above| applied.get(&above)) {
                 Some(setting) => Some(setting.origin.clone()),
-                None => self.origin_in_file(&text, &tree, &path),
+                None => self.origin_in_file(&outline, &tree, &path),
             }
         };
         errors.add_causes(joined_entries(&tree));
@@ -163,14 +158,14 @@ impl Sources {
         }
     }
 
-    /// The line of a setting in the file's `text`. A setting that is absent from `tree` gets the
+    /// The line of a setting in the file. A setting that is absent from `tree` gets the
     /// line of its section. `None` if there is no file.
-    fn origin_in_file(&self, text: &str, tree: &Value, path: &KeyPath) -> Option<Origin> {
+    fn origin_in_file(&self, outline: &Outline, tree: &Value, path: &KeyPath) -> Option<Origin> {
         let file = self.file.clone()?;
         let line = if value_at(tree, path).is_some() {
-            line_of(text, path)
+            outline.line_of(path)
         } else {
-            nearest_line_of(text, path)
+            outline.nearest_line_of(path)
         };
 
         if line.is_none() {
@@ -192,92 +187,30 @@ fn read_file(path: &Path) -> Result<(String, Value), ValidationErrors> {
     let text = read_text(path, MAX_FILE_BYTES)
         .map_err(|error| invalid(&error.to_string(), "a file of at most 1 MiB of text", None))?;
 
-    let too_deep = || {
-        let want = "at most 16 sections or lists inside each other";
-        invalid("deeper nesting", want, None)
-    };
-    if is_nested_too_deeply(&text) {
-        return Err(too_deep());
-    }
+    let tree = yaml::parse(&text)
+        .map_err(|error| invalid(&error.to_string(), "valid YAML", error.line))?;
 
-    // YAML refuses the surrogate pairs that JSON has for emoji, so JSON is tried too.
-    let parsed = serde_yaml_ng::from_str::<Value>(&text)
-        .or_else(|yaml_error| serde_json::from_str(&text).map_err(|_| yaml_error));
-    let tree = parsed.map_err(|error| match stray_characters(&text) {
-        Some((line, saw)) => invalid(saw, "valid YAML", Some(line)),
-        None => {
-            let line = error.location().map(|location| location.line());
-            invalid(&error.to_string(), "valid YAML", line)
-        }
-    })?;
-
-    if depth(&tree) > MAX_DEPTH {
-        return Err(too_deep());
-    }
-    if !matches!(tree, Value::Mapping(_) | Value::Null) {
+    if !matches!(tree, Value::Object(_) | Value::Null) {
         return Err(invalid("no section", "lines of the form key: value", None));
     }
     Ok((text, tree))
 }
 
-/// Also counts brackets in strings and comments: real files stay far below the limit.
-#[must_use]
-pub fn is_nested_too_deeply(text: &str) -> bool {
-    let mut open = 0_usize;
-    for byte in text.bytes() {
-        match byte {
-            b'[' | b'{' => open += 1,
-            b']' | b'}' => open = open.saturating_sub(1),
-            _ => {}
-        }
-        if open > OPEN_BRACKETS_MAX {
-            return true;
-        }
-    }
-    false
-}
-
-/// Finds characters that break YAML and are invisible or come from copy and paste. Returns the line
-/// number and a description.
-#[must_use]
-pub fn stray_characters(yaml: &str) -> Option<(usize, &'static str)> {
-    (1..)
-        .zip(yaml.lines())
-        .find_map(|(number, line)| Some((number, stray_character_in(line)?)))
-}
-
-fn stray_character_in(line: &str) -> Option<&'static str> {
-    let content = line.trim_start();
-    let indentation = &line[..line.len() - content.len()];
-
-    if content.starts_with("```") {
-        Some("the ``` that marks code in Markdown")
-    } else if indentation.contains('\t') {
-        Some("a tab where YAML wants spaces")
-    } else if indentation.contains('\u{a0}') || line.contains(":\u{a0}") {
-        Some(NO_BREAK_SPACE)
-    } else {
-        None
-    }
-}
-
-/// Converts all keys to strings. Drops a list setting without a value (`key:`), so that its default
-/// applies.
-fn normalise(tree: Value, defaults: &Value) -> Value {
-    let Value::Mapping(section) = tree else {
+/// Drops a list setting without a value (`key:`), so that its default applies.
+fn without_bare_lists(tree: Value, defaults: &Value) -> Value {
+    let Value::Object(section) = tree else {
         return tree;
     };
 
-    let mut normalised = Mapping::new();
+    let mut kept = Map::new();
     for (key, value) in section {
-        let key = key_text(&key);
         let default = defaults.get(&key).unwrap_or(&Value::Null);
-        if !(value.is_null() && default.is_sequence()) {
-            normalised.insert(key.into(), normalise(value, default));
+        if !(value.is_null() && default.is_array()) {
+            kept.insert(key, without_bare_lists(value, default));
         }
     }
 
-    Value::Mapping(normalised)
+    Value::Object(kept)
 }
 
 /// Writes a setting into the tree and returns its path. Records an error if the setting does not
@@ -304,12 +237,8 @@ fn apply(
         return wrong(&path.to_string(), "more than 1 MiB", "less");
     }
 
-    // A value that is not valid YAML, or is nested too deeply, is taken as a string.
-    let yaml = Some(setting.text.as_str()).filter(|text| !is_nested_too_deeply(text));
-    let value = match yaml.map(serde_yaml_ng::from_str::<Value>) {
-        Some(Ok(value)) if depth(&value) <= MAX_DEPTH => normalise(value, &Value::Null),
-        _ => Value::String(setting.text.clone()),
-    };
+    // A value that is not valid YAML is taken as a string.
+    let value = yaml::parse(&setting.text).unwrap_or_else(|_| setting.text.as_str().into());
 
     // That is what a script passes when a variable of its own is unset.
     if value.is_null() && !NULLS.contains(&setting.text.trim()) {
@@ -328,9 +257,9 @@ fn apply(
 /// A section keeps the settings that `value` does not name, or `gateway={...}` would unset
 /// `gateway.keys`. Lists and maps, such as selectors, are replaced.
 fn merge(present: &mut Value, value: Value, default: Option<&Value>) {
-    let known = default.and_then(Value::as_mapping);
+    let known = default.and_then(Value::as_object);
     match (present, value, known) {
-        (Value::Mapping(section), Value::Mapping(given), Some(known)) if !known.is_empty() => {
+        (Value::Object(section), Value::Object(given), Some(known)) if !known.is_empty() => {
             for (key, value) in given {
                 let default = known.get(&key);
                 merge(section.entry(key).or_insert(Value::Null), value, default);
@@ -348,8 +277,7 @@ fn check_bare_keys(
     settings: &impl Serialize,
     errors: &mut ValidationErrors,
 ) {
-    let in_effect = serde_yaml_ng::to_value(settings).unwrap_or(Value::Null);
-    let in_effect = normalise(in_effect, &Value::Null);
+    let in_effect = serde_json::to_value(settings).unwrap_or(Value::Null);
 
     for path in bare {
         let is_unset = value_at(tree, path).is_some_and(Value::is_null)
@@ -369,11 +297,11 @@ fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
     };
 
     if tree.is_null() {
-        *tree = Value::Mapping(Mapping::new());
+        *tree = Value::Object(Map::new());
     }
     let next = match tree {
-        Value::Mapping(section) => section.entry(key.as_str().into()).or_insert(Value::Null),
-        Value::Sequence(list) => {
+        Value::Object(section) => section.entry(key).or_insert(Value::Null),
+        Value::Array(list) => {
             let position = key.parse::<usize>().ok()?;
             if position == list.len() {
                 list.push(Value::Null);
@@ -388,17 +316,7 @@ fn slot<'a>(tree: &'a mut Value, keys: &[String]) -> Option<&'a mut Value> {
 
 fn value_at<'a>(tree: &'a Value, path: &KeyPath) -> Option<&'a Value> {
     path.keys().iter().try_fold(tree, |value, key| match value {
-        Value::Sequence(list) => list.get(key.parse::<usize>().ok()?),
+        Value::Array(list) => list.get(key.parse::<usize>().ok()?),
         other => other.get(key),
     })
-}
-
-/// The nesting depth of sections and lists.
-fn depth(value: &Value) -> usize {
-    match value {
-        Value::Sequence(list) => 1 + list.iter().map(depth).max().unwrap_or(0),
-        Value::Mapping(mapping) => 1 + mapping.values().map(depth).max().unwrap_or(0),
-        Value::Tagged(tagged) => depth(&tagged.value),
-        _ => 0,
-    }
 }

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use encoding_rs::UTF_8;
+
 /// The text of a file that people write, as [`decode_text`] gives it. Fails if the file has more
 /// than `bytes_max` bytes.
 pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
@@ -22,36 +24,29 @@ pub fn read_bounded(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads UTF-8, or UTF-16 with its byte order mark. Line ends become `\n`. A byte order mark is
-/// removed from the beginning of every line, because concatenated files have several.
+/// Reads UTF-8, or UTF-16 with its byte order mark. Line ends become `\n`.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let decoded = match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => str::from_utf8(bytes).ok().map(str::to_owned),
-    };
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+
     // UTF-16 without a byte order mark can pass as UTF-8, but it has zero bytes.
-    let Some(text) = decoded.filter(|text| !text.contains('\0')) else {
+    if has_errors || text.contains('\0') {
         let reason = "not UTF-8, and not UTF-16 with a byte order mark; save it as UTF-8";
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-    };
-
-    Ok(text
-        .replace("\r\n", "\n")
-        .replace('\r', "\n")
-        .split_inclusive('\n')
-        .map(|line| line.trim_start_matches('\u{feff}'))
-        .collect())
+    }
+    Ok(with_plain_lines(&text))
 }
 
-fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, odd_byte) = bytes.as_chunks();
-    if !odd_byte.is_empty() {
-        return None;
-    }
+/// As [`decode_text`], but an invalid byte becomes U+FFFD, so that it spoils only its own line.
+#[must_use]
+pub fn decode_text_lossily(bytes: &[u8]) -> String {
+    with_plain_lines(&UTF_8.decode(bytes).0)
+}
 
-    let units = pairs.iter().copied().map(read_unit);
-    char::decode_utf16(units).collect::<Result<_, _>>().ok()
+/// Concatenated files have a byte order mark for each part.
+fn with_plain_lines(text: &str) -> String {
+    text.replace("\r\n", "\n")
+        .replace('\r', "\n")
+        .replace('\u{feff}', "")
 }
 
 /// The lines that are not empty, trimmed and numbered from 1. A word that begins with `#` opens a

@@ -14,31 +14,22 @@ pub struct HumanDuration(pub Duration);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u64);
 
-/// A unit's spellings, the printed one first, and its size.
-type Unit = (&'static [&'static str], u64);
-
-/// In microseconds, largest first.
-const DURATION_UNITS: [Unit; 6] = [
-    (&["d", "day", "days"], 86_400_000_000),
-    (&["h", "hr", "hour", "hours"], 3_600_000_000),
-    (&["m", "min", "mins", "minute", "minutes"], 60_000_000),
-    (&["s", "sec", "secs", "second", "seconds"], 1_000_000),
-    (&["ms", "msec"], 1_000),
-    (&["us", "µs"], 1),
+/// The units that are printed, in microseconds.
+const DURATION_UNITS: [(&str, u64); 6] = [
+    ("d", 86_400_000_000),
+    ("h", 3_600_000_000),
+    ("m", 60_000_000),
+    ("s", 1_000_000),
+    ("ms", 1_000),
+    ("us", 1),
 ];
 
-/// In bytes; the binary ones first, because they are printed. The short forms are those of
-/// Kubernetes, where `m` is a thousandth and so no size.
-const SIZE_UNITS: [Unit; 9] = [
-    (&["TiB", "Ti"], 1 << 40),
-    (&["GiB", "Gi"], 1 << 30),
-    (&["MiB", "Mi"], 1 << 20),
-    (&["KiB", "Ki"], 1 << 10),
-    (&["TB", "T"], 1_000_000_000_000),
-    (&["GB", "G"], 1_000_000_000),
-    (&["MB", "M"], 1_000_000),
-    (&["kB", "k", "K"], 1_000),
-    (&["B", "bytes", ""], 1),
+/// The units that are printed, in bytes.
+const SIZE_UNITS: [(&str, u64); 4] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
 ];
 
 impl HumanDuration {
@@ -59,25 +50,16 @@ impl HumanDuration {
 
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let mut rest = match text.trim() {
-            "0" => "0s",
-            other => other,
-        };
-
-        let mut micros = 0_u64;
-        loop {
-            let (count, after_count) = split_number(rest);
-            let unit_end = after_count
-                .find(char::is_numeric)
-                .unwrap_or(after_count.len());
-            let (unit, after_unit) = after_count.split_at(unit_end);
-            micros = micros.checked_add(scaled(count, unit, &DURATION_UNITS)?)?;
-
-            rest = after_unit;
-            if rest.is_empty() {
-                return Some(Self(Duration::from_micros(micros)));
-            }
+        // `1M` may mean a month or a minute.
+        let mut units = text.split(|character: char| !character.is_alphabetic());
+        if units.any(|unit| unit == "M") {
+            return None;
         }
+
+        let duration = humantime::parse_duration(&text.trim().to_lowercase()).ok()?;
+        u64::try_from(duration.as_micros())
+            .ok()
+            .map(|_| Self(duration))
     }
 }
 
@@ -99,35 +81,18 @@ impl ByteSize {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let (count, unit) = split_number(text.trim());
-        scaled(count, unit, &SIZE_UNITS).map(Self)
+        let text = text.trim();
+
+        // `64m` is a thousandth to Kubernetes, and MiB to Docker. `1.024` may mean 1024.
+        let has_prefix = text.to_lowercase().contains(['k', 'm', 'g', 't']);
+        if text.ends_with(['m', 'g', 't']) || (text.contains('.') && !has_prefix) {
+            return None;
+        }
+
+        // The parser saturates.
+        let bytes = text.parse::<bytesize::ByteSize>().ok()?.as_u64();
+        (bytes < u64::MAX).then_some(Self(bytes))
     }
-}
-
-/// The number at the beginning of `text`, and the rest.
-fn split_number(text: &str) -> (&str, &str) {
-    let end = text.find(|character: char| !character.is_ascii_digit() && character != '.');
-    text.split_at(end.unwrap_or(text.len()))
-}
-
-/// `None` for no number, an unknown unit, a fraction of the smallest unit, or more than 64 bits.
-/// Case matters only in units of one letter.
-fn scaled(number: &str, unit: &str, units: &[Unit]) -> Option<u64> {
-    let unit = unit.trim();
-    let is_unit =
-        |name: &&str| *name == unit || (name.len() > 1 && name.eq_ignore_ascii_case(unit));
-    let (_, scale) = units.iter().find(|(names, _)| names.iter().any(is_unit))?;
-
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if *scale == 1 && !fraction.is_empty() {
-        return None;
-    }
-
-    // Integer arithmetic keeps large sizes exact: 1.5 is 15 divided by 10.
-    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-    let value = digits.checked_mul(u128::from(*scale))? / divisor;
-    value.try_into().ok()
 }
 
 impl fmt::Display for HumanDuration {
@@ -139,7 +104,7 @@ impl fmt::Display for HumanDuration {
 
         for (unit, scale) in DURATION_UNITS {
             if micros >= scale {
-                write!(f, "{}{}", micros / scale, unit[0])?;
+                write!(f, "{}{unit}", micros / scale)?;
                 micros %= scale;
             }
         }
@@ -149,12 +114,11 @@ impl fmt::Display for HumanDuration {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let binary_units = &SIZE_UNITS[..4];
-        let exact = binary_units
+        let exact = SIZE_UNITS
             .iter()
             .find(|(_, scale)| self.0 >= *scale && self.0.is_multiple_of(*scale));
         match exact {
-            Some((unit, scale)) => write!(f, "{}{}", self.0 / scale, unit[0]),
+            Some((unit, scale)) => write!(f, "{}{unit}", self.0 / scale),
             None => write!(f, "{}B", self.0),
         }
     }

@@ -7,8 +7,6 @@ use std::time::Duration;
 /// How many errors are listed; the rest are counted.
 const MAX_LISTED: usize = 50;
 
-pub(super) const NO_BREAK_SPACE: &str = "a no-break space where YAML wants an ordinary one";
-
 /// Where a value came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {

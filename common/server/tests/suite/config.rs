@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use common_server::config::{
-    ByteSize, HumanDuration, ListenAddress, MAX_FILE_BYTES, Sources, ValidationErrors, to_yaml,
+    ByteSize, HumanDuration, ListenAddress, MAX_FILE_BYTES, Sources, ValidationErrors, yaml,
 };
 use serde::{Deserialize, Serialize};
 
@@ -282,7 +282,7 @@ fn config_round_trips_through_yaml() {
     let yaml = "store: disk\nmodels: {\"a.b\": {block_size: 16}}\nnote: ~\n";
     let demo = load(yaml, &[], &[]).unwrap();
     assert_eq!(demo.store, Store::Disk);
-    let printed = to_yaml(&demo).unwrap();
+    let printed = yaml::to_string(&demo).unwrap();
     assert_eq!(load(&printed, &[], &[]).unwrap(), demo, "{printed}");
 }
 

@@ -17,9 +17,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use common_server::config::host_port::host_and_port;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::join_all;
-use indexer_store::host_and_port;
 use parking_lot::Mutex;
 use proto_api::v1::{RaftHeader, StoreNode};
 use tokio::time::{Instant, sleep};

@@ -1,28 +1,20 @@
 //! Converts request bodies to UTF-8.
 
 use bytes::Bytes;
+use encoding_rs::{UTF_16BE, UTF_16LE};
 
 /// Detects the encoding as Python's JSON parser does: by a byte order mark, or else by the position
 /// of the zero byte in the first character. UTF-8 is not copied.
 #[must_use]
 pub fn json_in_utf8(text: Bytes) -> Bytes {
-    match text[..] {
-        [0xef, 0xbb, 0xbf, ..] => text.slice(3..),
-        [0xff, 0xfe, ..] => from_utf16(&text[2..], u16::from_le_bytes),
-        [0xfe, 0xff, ..] => from_utf16(&text[2..], u16::from_be_bytes),
-        [first, 0, ..] if first > 0 => from_utf16(&text, u16::from_le_bytes),
-        [0, second, ..] if second > 0 => from_utf16(&text, u16::from_be_bytes),
-        _ => text,
-    }
-}
-
-fn from_utf16(text: &[u8], unit: fn([u8; 2]) -> u16) -> Bytes {
-    let (pairs, _) = text.as_chunks::<2>();
-    let units = pairs.iter().map(|pair| unit(*pair));
-    let decoded: String = char::decode_utf16(units)
-        .map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect();
-    decoded.into()
+    let encoding = match text[..] {
+        [0xef, 0xbb, 0xbf, ..] => return text.slice(3..),
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => UTF_16LE,
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => UTF_16BE,
+        _ => return text,
+    };
+    let (decoded, _) = encoding.decode_with_bom_removal(&text);
+    decoded.into_owned().into()
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use common_server::config::yaml;
 use router_discovery::{FileSettings, Strategy, follow_files, watched_resources};
-use serde::Deserialize;
 use serde_json::Value;
 
 fn folder() -> PathBuf {
@@ -17,8 +17,8 @@ fn documents() -> BTreeMap<String, Vec<Value>> {
     for entry in std::fs::read_dir(folder()).expect("the folder is there") {
         let path = entry.expect("an entry").path();
         let text = std::fs::read_to_string(&path).expect("text");
-        for document in serde_yaml_ng::Deserializer::from_str(&text) {
-            let value = Value::deserialize(document).expect("YAML");
+        for document in yaml::documents(&text) {
+            let value = document.expect("YAML");
             let kind = value["kind"].as_str().expect("a kind").to_owned();
             assert!(value["metadata"]["name"].is_string(), "{}", path.display());
             found.entry(kind).or_default().push(value);

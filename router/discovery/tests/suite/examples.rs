@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use serde::Deserialize;
+use common_server::config::yaml;
 use serde_json::{Value, json};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -17,9 +17,8 @@ fn documents(folder: &str, file: &str) -> Vec<Value> {
     let examples = Path::new(REPOSITORY).join("deploy/chart/examples");
     let text = std::fs::read_to_string(examples.join(folder).join(file)).expect("readable");
 
-    let documents = serde_yaml_ng::Deserializer::from_str(&text);
-    documents
-        .map(|document| Value::deserialize(document).expect("YAML"))
+    yaml::documents(&text)
+        .map(|document| document.expect("YAML"))
         .collect()
 }
 

@@ -283,7 +283,12 @@ fn templates_print_the_local_time() {
     }
 
     let model = model("vllm", "{{ strftime_now('%H') }}");
-    let hour = || format!("{:02}", (chrono::Utc::now().timestamp() / 3600 + 14) % 24);
+    let hour = || {
+        format!(
+            "{:02}",
+            (jiff::Timestamp::now().as_second() / 3600 + 14) % 24
+        )
+    };
 
     let before = hour();
     let text = model.render(chat(json!({}), "a".into())).unwrap();

@@ -35,8 +35,9 @@ fn model(engine: &str, recording: &str, files: ModelFiles) -> Model {
 /// The start of the day that a recorded prompt of gpt-oss names, in seconds.
 fn recorded_day(request: &Value) -> Option<i64> {
     let (_, rest) = request["text"].as_str()?.split_once("Current date: ")?;
-    let day: chrono::NaiveDate = rest.lines().next()?.parse().ok()?;
-    Some(day.and_hms_opt(0, 0, 0)?.and_utc().timestamp())
+    let day: jiff::civil::Date = rest.lines().next()?.parse().ok()?;
+    let midnight = day.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?;
+    Some(midnight.timestamp().as_second())
 }
 
 fn model_at(engine: &str, recording: &str, files: ModelFiles, seconds: i64) -> Model {

@@ -6,10 +6,8 @@ use anyhow::{Result, bail};
 use router_admin::{DrainAnswer, EndpointListing};
 
 use super::{PoolAnswer, PoolClient};
-use crate::compat;
 use crate::progress::ProgressLine;
 use crate::table::escaped;
-use crate::why::percent_encoded;
 
 const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -82,20 +80,12 @@ impl PoolClient<'_> {
         Ok(answer)
     }
 
-    /// `is_shared` is `None` for a picker of an older release, which has only its list.
-    async fn progress(&self, id: &str, is_shared: Option<bool>) -> Result<DrainAnswer> {
-        let url = match is_shared {
-            Some(is_shared) => {
-                let endpoint: String = id.bytes().map(percent_encoded).collect();
-                let this_picker = !is_shared;
-                format!(
-                    "{}/drains?endpoint={endpoint}&this_picker={this_picker}",
-                    self.url
-                )
-            }
-            None => self.url.clone(),
-        };
-
+    async fn progress(&self, id: &str, is_shared: bool) -> Result<DrainAnswer> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("endpoint", id)
+            .append_pair("this_picker", &(!is_shared).to_string())
+            .finish();
+        let url = format!("{}/drains?{query}", self.url);
         let (status, text) = self.ask.get(&url).await?;
         Ok(serde_json::from_str(&self.parse(status, text)?.json)?)
     }

@@ -52,7 +52,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "escape",
             "audit",
             "dns",
-            "no_proxy",
             "long_waits",
             "reload",
             "http2",
@@ -74,6 +73,7 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "admin",
             "port",
             "process_client",
+            "proxy",
         ],
     },
     // The indexer.
@@ -756,8 +756,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
             "indexer-store-redis",
             "router-monitor",
         ],
-        // Manifests are YAML too.
-        "serde_yaml_ng" => &["common-server", "router-discovery"],
+        "serde-saphyr" => &["common-server"],
         // Servers with limits of their own; engines asked.
         "hyper" | "hyper-util" => &["common-engine", "common-server", "router-gateway"],
         "tracing-subscriber"

@@ -61,12 +61,11 @@ fn decode(bytes: Vec<u8>) -> Result<String> {
             bail!("it is compressed with xz, bzip2 or zip: unpack it, or use gzip or zstd")
         }
         [b'P', b'A', b'R', b'1', ..] => bail!("it is Parquet: export it as one JSON object a line"),
-        [0xff, 0xfe, units @ ..] => {
-            let units = units.as_chunks().0.iter().copied().map(u16::from_le_bytes);
-            Ok(char::decode_utf16(units).collect::<Result<_, _>>()?)
+        _ => {
+            let (text, _, has_errors) = encoding_rs::UTF_8.decode(&bytes);
+            ensure!(!has_errors, "it is no text in UTF-8");
+            Ok(text.into_owned())
         }
-        [0xef, 0xbb, 0xbf, text @ ..] => decode(text.to_vec()),
-        _ => String::from_utf8(bytes).context("it is no text in UTF-8"),
     }
 }
 
