@@ -1,4 +1,4 @@
-# A tag such as v0.2.0 gives an image and a chart in GitHub's registry, and a draft of a release.
+# A tag such as v0.6.0 gives an image and a chart in GitHub's registry, and a draft of a release.
 # If the repository's variable PUBLISH_TO_PYPI is true, the wheels also go to PyPI.
 # Started by hand, the workflow builds and checks the packages, and publishes nothing.
 # docs/contributing/releasing.md explains the scripts, which also run on your own machine.

@@ -504,7 +504,6 @@ metadata:
     app.kubernetes.io/component: scorer
 spec:
   replicas: 2
-  minReadySeconds: 40
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}}
   selector:
     matchLabels:

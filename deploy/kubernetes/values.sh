@@ -56,11 +56,11 @@ gives size=replicated,router.resources.limits.memory=4Gi 'requests: 13824' 'stre
 gives size=replicated,router.resources.limits.memory=512Mi 'requests: 256'
 gives size=replicated,router.replicas=0 'replicas: 0'
 gives size=replicated,router.replicas=null $'spec:\n  strategy:'
-gives size=replicated $'replicas: 2\n  minReadySeconds:' '!HorizontalPodAutoscaler'
-gives size=replicated,scorer.autoscaling=null $'replicas: 2\n  minReadySeconds:'
+gives size=replicated $'replicas: 2\n  strategy:' '!HorizontalPodAutoscaler'
+gives size=replicated,scorer.autoscaling=null $'replicas: 2\n  strategy:'
 scaled=size=replicated,scorer.autoscaling.enabled=true
 gives "$scaled" 'kind: Deployment, name: q-scorer}' $'minReplicas: 2\n  maxReplicas: 8' 'averageUtilization: 70}' \
-  $'spec:\n  minReadySeconds:' $'name: q-scorer\nspec:\n  maxUnavailable: 1'
+  $'spec:\n  strategy:' $'name: q-scorer\nspec:\n  maxUnavailable: 1'
 gives "$scaled,scorer.autoscaling.maxReplicas=null,scorer.autoscaling.targetCPUUtilizationPercentage=150" \
   'maxReplicas: 8' 'averageUtilization: 150}'
 gives "$scaled" $'type: ContainerResource\n    containerResource:\n      container: kvatlas' $'containers:\n      - name: kvatlas'
@@ -153,11 +153,11 @@ NAME=7b gives size=small 'accepted: a letter'
 NAME=qwen2.5 gives size=small 'accepted: a letter'
 NAME="$(printf 'a%046d' 0)" gives size=replicated 'accepted: 46'
 
-# Service accounts are listed outside the Secret, except in the seed for pods of 0.3.0.
+# Service accounts are listed outside the Secret.
 account=access.enabled=true,access.serviceAccounts.team/app=ask
 gives "$account" $'of access.serviceAccounts.\n    ask service-account team/app' '!# From access.serviceAccounts:' \
   'path: clients.d/service-accounts.clients' 'name: q-access-fleet, optional: true' '!helm.sh/hook'
-gives "$account,access.job=true" $'# From access.serviceAccounts:\n    ask service-account team/app'
+gives "$account,access.job=true" '!# From access.serviceAccounts:'
 gives "$account,access.secret=own" 'secret: {name: own}' '!clients.d'
 
 # TEMPLATE, then as `gives`, for one template of a replicated release.

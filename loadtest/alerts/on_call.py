@@ -14,9 +14,6 @@ CRITICAL = 'ALERTS{severity="critical",alertstate="firing"}'
 ENGINE_KINDS = {"listen": [True] * 4, "connect": [False] * 4, "mixed": [True, False] * 2}
 ONE_OF_EACH_KIND = [True, False]
 
-# The chart's minReadySeconds. Only scorers have it.
-SCORER_PAUSE_SECONDS = 40
-
 # Yields the seconds to wait after each of its steps.
 Change = Iterator[float]
 
@@ -167,7 +164,7 @@ def restart_kvatlas(service: IndexService) -> Change:
         service.stop_pod(pod)
         service.start_pod(pod)
         service.wait_until_ready(pod)
-        yield SCORER_PAUSE_SECONDS if pod.role == "scorer" else 2
+        yield 2
     yield 60
 
 

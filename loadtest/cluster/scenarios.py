@@ -175,10 +175,9 @@ def rollback(release: Release) -> None:
     release.space.settle()
     with load(release.space) as running:
         running.calm_down()
-        release.deploy(settings, "--set-string=env[0].name=KVATLAS__STORE__KEEP_FORMAT,env[0].value=true")
+        release.deploy(settings)
         step("rollback to the previous release")
-        # `helm rollback` to a revision of 0.3.0 would apply its Secret.
-        release.deploy(settings, version=old)
+        release.roll_back()
         release.wait_for_voters(3)
 
 

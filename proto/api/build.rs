@@ -295,7 +295,6 @@ fn with_shared_buffers(builder: Builder) -> Builder {
         .bytes(".kvatlas.v1.RaftCall")
         .bytes(".kvatlas.v1.RaftReply")
         .bytes(".kvatlas.v1.RaftSnapshotPiece")
-        .bytes(".kvatlas.v1.SharedReadings")
         .bytes(".kvatlas.v1.ProcessMessage")
         .bytes(".kvatlas.v1.RelayRequest")
         .bytes(".kvatlas.v1.RelayResponse")

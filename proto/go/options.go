@@ -70,8 +70,6 @@ type Config struct {
 // A server that freezes or loses its host gets no more calls after 15 s. Until then its share of the
 // calls times out. Streams are not retried.
 //
-// The connection fills in the WeightedTokens that scorers up to version 0.4.0 do not send.
-//
 // DialOptions fails if a file is unusable. If a file becomes so later, as it may while it is
 // replaced, its last valid content is used.
 //
@@ -131,7 +129,6 @@ func (c Config) intercept(
 	if err := invoke(context.WithValue(ctx, attemptsKey{}, call), method, request, response, conn, options...); err != nil {
 		return call.explain(err)
 	}
-	fillInWeightedTokens(response)
 	return nil
 }
 
@@ -145,9 +142,5 @@ func (c Config) interceptStream(
 		ctx = metadata.AppendToOutgoingContext(ctx, timeoutHeader, strconv.FormatInt(millis, 10))
 	}
 
-	stream, err := open(ctx, description, conn, method, options...)
-	if err != nil {
-		return nil, err
-	}
-	return weightedStream{stream}, nil
+	return open(ctx, description, conn, method, options...)
 }

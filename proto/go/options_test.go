@@ -237,18 +237,13 @@ func (m *mockScorer) Score(context.Context, *ScoreRequest) (*ScoreResponse, erro
 	if code := codes.Code(m.refusal.Load()); code != codes.OK {
 		return nil, status.Error(code, "refused")
 	}
-	return &ScoreResponse{Endpoints: oldRows(), Peers: oldRows()}, nil
+	return &ScoreResponse{}, nil
 }
 
 // ScoreStream sends the stream's timeouts back as a request ID.
 func (m *mockScorer) ScoreStream(stream Scorer_ScoreStreamServer) error {
 	timeouts := metadata.ValueFromIncomingContext(stream.Context(), timeoutHeader)
-	return stream.Send(&ScoreResponse{RequestId: strings.Join(timeouts, ","), Endpoints: oldRows()})
-}
-
-// oldRows are as version 0.4.0 sends them, without WeightedTokens.
-func oldRows() []*EndpointScore {
-	return []*EndpointScore{{ReusableTokens: 64, Trust: Trust_TRUST_SUSPECT}}
+	return stream.Send(&ScoreResponse{RequestId: strings.Join(timeouts, ",")})
 }
 
 func callMock(conn *grpc.ClientConn, prompt string) error {

@@ -28,8 +28,7 @@ pub enum Action {
     },
     Resume,
     Reset,
-    /// Also resets vLLM's KV connector, whose cache other engines may share. A process of 0.5.0 would
-    /// ignore a field of `Reset`, but it refuses an unknown action.
+    /// Also resets vLLM's KV connector, whose cache other engines may share.
     ResetOffloaded,
     /// Any route, the same for all kinds.
     Post {

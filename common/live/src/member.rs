@@ -43,8 +43,6 @@ pub enum ScorerLinkState {
     Joined,
     /// The address leads to a scorer that is joined by another way.
     Duplicate,
-    /// The scorer is of a release without the live view.
-    Older,
     /// Why the last try has failed, or the stream has ended.
     Failed(String),
 }

@@ -11,11 +11,12 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use parking_lot::Mutex;
+use prometheus_client::encoding::prometheus_text;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::finding::{self, Finding};
-use crate::metrics::{CONTENT_TYPE, Metrics, Registry, plain_text};
+use crate::metrics::{CONTENT_TYPE, Metrics, Registry};
 
 const OPENMETRICS_MEDIA_TYPE: &[u8] = b"application/openmetrics-text";
 
@@ -68,19 +69,19 @@ async fn readyz(State(readiness): State<Readiness>) -> Response {
 
 /// Responds in OpenMetrics if `Accept` names it, as Prometheus does, and otherwise in plain text.
 async fn encode_metrics(State(metrics): State<Metrics>, headers: HeaderMap) -> Response {
-    let text = match metrics.encode() {
-        Ok(text) => text,
-        Err(error) => {
-            tracing::error!(%error, "metrics could not be written");
-            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
-        }
+    let (content_type, encoded) = if accepts_openmetrics(&headers) {
+        (CONTENT_TYPE, metrics.encode())
+    } else {
+        (prometheus_text::CONTENT_TYPE, metrics.encode_classic())
     };
 
-    if accepts_openmetrics(&headers) {
-        return ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response();
+    match encoded {
+        Ok(text) => ([(header::CONTENT_TYPE, content_type)], text).into_response(),
+        Err(error) => {
+            tracing::error!(%error, "metrics could not be written");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
     }
-    let plain = plain_text::from_openmetrics(&text);
-    ([(header::CONTENT_TYPE, plain_text::CONTENT_TYPE)], plain).into_response()
 }
 
 fn accepts_openmetrics(headers: &HeaderMap) -> bool {

@@ -103,8 +103,7 @@ static FINDINGS: Mutex<ByComponent> = Mutex::new(BTreeMap::new());
 /// The findings that are not in [`FINDINGS`], as of the last [`count_in_all`].
 static UNREGISTERED: Mutex<CountsByKind> = Mutex::new(BTreeMap::new());
 
-/// The total is the sum of the kinds in every scrape. The chart's alert takes a total without kinds for
-/// that of an older release.
+/// The total is the sum of the kinds in every scrape.
 pub fn register(registry: &mut Registry) {
     registry.collect(|scrape| {
         let mut counts = count_by_kind(&current());

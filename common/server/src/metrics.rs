@@ -10,7 +10,6 @@
 //! Roles pass the registries of their parts to [`Metrics`]. The process metrics (build, start time, CPU,
 //! memory, files) are always present.
 
-pub(crate) mod plain_text;
 mod process;
 mod registry;
 mod scrape;
@@ -20,7 +19,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use prometheus_client::encoding::text;
+use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::metrics::info::Info;
 
 pub use process::ProcessUsage;
@@ -90,6 +89,15 @@ impl Metrics {
             encoded += &registry.encode()?;
         }
         text::encode_eof(&mut encoded)?;
+        Ok(encoded)
+    }
+
+    /// All metrics in the classic text format, which `promtool` and some agents need.
+    pub(crate) fn encode_classic(&self) -> Result<String, fmt::Error> {
+        let mut encoded = String::new();
+        for registry in self.registries.read().iter() {
+            prometheus_text::encode(&mut encoded, &registry.labelled())?;
+        }
         Ok(encoded)
     }
 }

@@ -1,6 +1,5 @@
 //! Logs to standard error, and traces over OTLP where an endpoint is given.
 
-mod compat;
 mod log_queue;
 mod otlp;
 mod settings;

@@ -52,7 +52,7 @@ groups:
     labels: {severity: warning, part: store}
     annotations:
       summary: The fsyncs of a store take 200 ms or more on average. `kvatlas doctor` names the disk, and says what to do.
-  # The chart repeats this rule for each role. A process of 0.4.0 lacks the gauge, and counts as ready.
+  # The chart repeats this rule for each role. A process without the gauge counts as ready.
   - alert: KVAtlasDown
     expr: absent(up{job="kvatlas"} == 1 unless kvatlas_process_ready{job="kvatlas"} == 0)
     for: 3m
@@ -149,8 +149,7 @@ groups:
       summary: The index of a scorer has reached scorer.index_memory. Raise the scorers' memory limit, or that setting.
   # A scorer without its store has only unheard engines too. So has any scorer after a scale to zero,
   # but then none counts as lost.
-  # The `or` holds for a day after ingest.forget_after has emptied a store. Its last line is for scorers of
-  # 0.5.0, which lack kvatlas_scorer_events_outage.
+  # The `or` holds for a day after ingest.forget_after has emptied a store.
   - alert: KVAtlasNoEvents
     expr: >-
       max(kvatlas_scorer_unheard_publishers{job="kvatlas"} > 0
@@ -159,8 +158,7 @@ groups:
       unless kvatlas_scorer_events_outage{job="kvatlas"} == 0
       unless ignoring (cluster) kvatlas_scorer_lost_publishers{job="kvatlas"} == 0)
       or max(max by (cluster) (max_over_time(kvatlas_scorer_publishers{job="kvatlas"}[1d])) > 0
-      and on (cluster) (kvatlas_scorer_events_outage{job="kvatlas"} == 1 unless kvatlas_scorer_live{job="kvatlas"} == 0
-      or max by (cluster) (kvatlas_scorer_publishers{job="kvatlas"} unless kvatlas_scorer_events_outage{job="kvatlas"}) == 0 and on () kvatlas_scorer_missing_engines{job="kvatlas"} > 0))
+      and on (cluster) (kvatlas_scorer_events_outage{job="kvatlas"} == 1 unless kvatlas_scorer_live{job="kvatlas"} == 0))
     for: 3m
     labels: {severity: critical, part: events}
     annotations:
@@ -323,11 +321,9 @@ groups:
     annotations:
       summary: A picker of llm-d keeps losing the reports of its choices, so other pickers lack its estimates. The picker's log names the cause.
   # One alert for each kind, so that each can be silenced. A kind has a series only while it has findings.
-  # A process of 0.5.0 has only the total. Routes may match `part: unknown`, so that label stays.
+  # Routes may match `part: unknown`, so that label stays.
   - alert: KVAtlasFinding
-    expr: >-
-      max by (kind) (kvatlas_process_findings_by_kind{job="kvatlas"} > 0
-      or ignoring (kind) label_replace(kvatlas_process_findings{job="kvatlas"} > 0, "kind", "unknown", "", ""))
+    expr: max by (kind) (kvatlas_process_findings_by_kind{job="kvatlas"} > 0)
     for: 5m
     labels: {severity: warning, part: unknown}
     annotations:

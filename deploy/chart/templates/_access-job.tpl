@@ -23,11 +23,6 @@ metadata:
   {{- include "kvatlas.namespace" $ }}
   annotations: {argocd.argoproj.io/hook: Sync, argocd.argoproj.io/sync-wave: "-2"}
 {{- include "kvatlas.newCredentials" . }}
-    {{- /* Only pods of 0.3.0 read these lines of `clients`. Without them, the Job would lock the accounts out during an upgrade. */}}
-    {{- range $account, $right := .Values.access.serviceAccounts }}
-    # From access.serviceAccounts:
-    {{ $right }} service-account {{ $account }}
-    {{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount

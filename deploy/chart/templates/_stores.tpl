@@ -52,7 +52,7 @@ The release's stores as a JSON list. Without the value `stores` it has one, whos
 {{- range include "kvatlas.stores" $root | fromJsonArray }}
 {{- $section := include "kvatlas.storeSection" (list $root $config.store .) | fromJson }}
 {{- if not $entries }}{{ $_ := set $config "store" $section }}{{ end }}
-{{- $entry := pick $section "backend" "addresses" "tls" "redis" "blocks" "keep_format" }}
+{{- $entry := pick $section "backend" "addresses" "tls" "redis" "blocks" }}
 {{- $entries = append $entries (set $entry "cluster" .name) }}
 {{- end }}
 {{- $_ := set $config.scorer "stores" $entries }}

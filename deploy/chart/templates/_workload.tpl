@@ -110,7 +110,7 @@ spec:
       periodSeconds: 2
       timeoutSeconds: 2
     {{- with .preStop }}
-    {{- /* The command also makes a gateway send its clients elsewhere. That of 0.4.0 only waits. */}}
+    {{- /* The command also makes a gateway send its clients elsewhere. */}}
     lifecycle: {preStop: {exec: {command: [kvatlas, sleep, {{ quote . }}]}}}
     {{- end }}
     resources: {{ toJson .settings.resources }}
@@ -216,10 +216,6 @@ spec:
   {{- /* Without a number the field is left out, so that an autoscaler can own it. */}}
   {{- if not (or (kindIs "invalid" .settings.replicas) (.settings.autoscaling).enabled) }}
   replicas: {{ .settings.replicas }}
-  {{- end }}
-  {{- if eq .role "scorer" }}
-  {{- /* Scorers of 0.3.0 have no preStop hook. This keeps an old one until DNS lists the new one. */}}
-  minReadySeconds: 40
   {{- end }}
   {{- if .claim }}
   strategy: {type: Recreate}

@@ -43,7 +43,7 @@ stringData:
 {{- end }}
 {{- end }}
 
-{{- /* The metadata of such a hook. Helm's marks of ownership let the chart of 0.3.0 adopt the Secret. */}}
+{{- /* The metadata of such a hook. Helm's marks of ownership let a manifest that has the Secret adopt it. */}}
 {{- define "kvatlas.createdOnce" -}}
 labels: {app.kubernetes.io/managed-by: Helm}
 annotations:

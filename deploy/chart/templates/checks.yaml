@@ -125,19 +125,6 @@
 {{- if and $pool (not (.Capabilities.APIVersions.Has "inference.networking.k8s.io/v1/InferencePool")) (include "kvatlas.seesCluster" .) }}
 {{- fail "the cluster does not know InferencePools. Install the CRDs of the Gateway API Inference Extension (docs/reference/helm-chart.md#prerequisites), or set frontEnd=gateway, which needs none" }}
 {{- end }}
-{{- /* Up to 0.3.0 the Secret is in the manifest, and the ConfigMap has no service-accounts. */}}
-{{- with and .Release.IsUpgrade (include "kvatlas.generatesAccess" .) (lookup "v1" "Secret" .Release.Namespace (include "kvatlas.access" .)) }}
-{{- $hasLeftManifest := dig "data" "service-accounts" "" (lookup "v1" "ConfigMap" $.Release.Namespace (printf "%s-kvatlas" $name)) }}
-{{- if not (or $hasLeftManifest (eq "keep" (dig "metadata" "annotations" "helm.sh/resource-policy" "" .))) }}
-{{- fail (printf "this upgrade would delete the release's credentials. Run `kubectl annotate --overwrite --namespace %s secret %s helm.sh/resource-policy=keep`, and upgrade again" $.Release.Namespace .metadata.name) }}
-{{- end }}
-{{- end }}
-{{- with and (eq .Values.size "small") .Values.small.persistence.enabled (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-epp" $name)) }}
-{{- $owners := toJson .metadata.managedFields }}
-{{- if and .spec.strategy.rollingUpdate (contains `"operation":"Apply"` $owners) (not (contains "f:rollingUpdate" $owners)) }}
-{{- fail "Helm cannot change the strategy that Kubernetes has filled in for this release. Upgrade once without small.persistence.enabled, and then with it" }}
-{{- end }}
-{{- end }}
 {{- with and .Values.stores $nodes .Values.access.enabled (dig "data" "tls.crt" "" (lookup "v1" "Secret" .Release.Namespace (include "kvatlas.access" .))) }}
 {{- $domain := include "kvatlas.storeDomain" $ }}
 {{- $certificate := index (b64dec . | splitList "-----") 2 | nospace | b64dec }}

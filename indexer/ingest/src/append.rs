@@ -1,10 +1,9 @@
 //! Appends batches to the store, and retries each until the store has accepted or refused it.
 
-use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use indexer_store::{AppendError, Appended, Backoff, IndexWriter};
-use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher, Rules};
+use proto_model::{Batch, Command, Cursor, EventsCommand, Publisher};
 
 use crate::metrics::CountersByKind;
 use crate::random;
@@ -61,9 +60,8 @@ pub(crate) async fn append_until_known(
     appends: &CountersByKind,
 ) -> Result<Appended, AppendError> {
     let mut failures = 0_u32;
-    let mut sent = Cow::Borrowed(batch);
     loop {
-        match writer.append(&sent).await {
+        match writer.append(batch).await {
             Err(error) if error.retryable() => {
                 failures = failures.saturating_add(1);
                 appends.add("retried", 1);
@@ -74,12 +72,6 @@ pub(crate) async fn append_until_known(
                 }
 
                 tokio::time::sleep(random::delay(backoff, failures)).await;
-            }
-            // A store with an older format refuses inner markers, and an older store rejects them.
-            Err(AppendError::Refused { .. } | AppendError::Closed { .. })
-                if matches!(sent, Cow::Borrowed(_)) && batch.rules_needed() >= Rules::FOURTH =>
-            {
-                sent.to_mut().omit_inner_markers();
             }
             result => {
                 if failures > 0 {

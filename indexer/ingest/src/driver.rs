@@ -15,7 +15,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use indexer_store::{AppendError, Appended, IndexWriter, RENEWAL_INTERVAL};
-use proto_model::{Batch, Command, LeaseTable, Publisher, Rules};
+use proto_model::{Batch, Command, LeaseTable, Publisher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -91,8 +91,6 @@ struct FinishedAppend {
     /// Their commands follow those of `works`.
     checks: Vec<PendingCursorCheck>,
     has_renewal: bool,
-    /// Whether a store of an older format refuses the batch.
-    needs_leases: bool,
     answer: Result<Appended, AppendError>,
     started_at: Instant,
 }
@@ -349,10 +347,6 @@ impl IngestDriver {
         checks: Vec<PendingCursorCheck>,
     ) {
         let has_renewal = batch.renewal().is_some();
-        let needs_leases = batch
-            .commands
-            .iter()
-            .any(|command| command.rules_needed() == Rules::THIRD);
         if !works.is_empty() {
             self.appends_with_work += 1;
             let messages = message_count(&works) as f64;
@@ -384,7 +378,6 @@ impl IngestDriver {
                 works,
                 checks,
                 has_renewal,
-                needs_leases,
                 answer,
                 started_at,
             }
@@ -414,8 +407,8 @@ impl IngestDriver {
                 for (check, outcome) in finished.checks.iter().zip(outcomes) {
                     self.publishers.finish_cursor_check(check, outcome.cursor);
                 }
-                if finished.has_renewal {
-                    self.finish_renewal(appended.leases);
+                if let Some(table) = appended.leases.filter(|_| finished.has_renewal) {
+                    self.finish_renewal(table);
                 }
             }
             // Work and renewal are tried again apart, which shows which of them is too large.
@@ -429,14 +422,10 @@ impl IngestDriver {
                 }
             }
             Err(AppendError::TooLarge { .. }) if has_checks => self.limits.halve(),
-            // The work is tried again as at a store without leases.
-            Err(error)
-                if is_refused_for_leases(&error, finished.has_renewal, finished.needs_leases) =>
-            {
-                self.finish_renewal(None);
-                for work in finished.works {
-                    self.publishers.put_back(work);
-                }
+            // A renewal cannot be split, and nothing works without it.
+            Err(error @ AppendError::TooLarge { .. }) if finished.has_renewal => {
+                let reason = format!("the ingestor's lease does not fit: {error}");
+                self.finish_failed(finished.works, &AppendError::Closed { reason });
             }
             Err(error) => {
                 self.metrics.appends.add("failed", 1);
@@ -445,7 +434,7 @@ impl IngestDriver {
         }
     }
 
-    fn finish_renewal(&mut self, table: Option<LeaseTable>) {
+    fn finish_renewal(&mut self, table: LeaseTable) {
         self.publishers.renewed(table);
 
         let limit = IDLE_CHECKS - self.idle_checks.len();
@@ -484,15 +473,6 @@ impl IngestDriver {
         for work in works {
             self.publishers.put_back(work);
         }
-    }
-}
-
-/// A renewal that is too large alone cannot be split. A batch without one is split as usual.
-fn is_refused_for_leases(error: &AppendError, has_renewal: bool, needs_leases: bool) -> bool {
-    match error {
-        AppendError::Refused { .. } => needs_leases,
-        AppendError::TooLarge { .. } => has_renewal,
-        _ => false,
     }
 }
 

@@ -5,8 +5,8 @@
 //! or its next events rebuild them.
 //!
 //! An ingestor removes the publishers that it has seen or adopted, while no other ingestor hears
-//! them. An older ingestor has no lease to say so. A publisher therefore also stays if its position
-//! in the store has moved meanwhile.
+//! them. A publisher also stays if its position in the store has moved meanwhile, because another
+//! writer may not have leased it yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

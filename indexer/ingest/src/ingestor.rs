@@ -244,7 +244,6 @@ fn translate_context(
     let probe = HashSettingsProbe::new(hash_rules(&config.models));
     let offloaded = OffloadedLimits::new(config.medium_lifetimes, config.offloaded_budget());
     let mut context = TranslateContext::new(findings.clone(), metrics.clone(), probe, offloaded);
-    context.older_readers = config.older_readers;
     context.is_cpu_tier_shared = config.is_cpu_tier_shared;
     context
 }

@@ -74,8 +74,6 @@ pub(crate) struct LeaseKeeper {
     /// When the newest renewal was made, and whether its answer is still to come.
     renewed_at: Option<Instant>,
     is_in_flight: bool,
-    /// Whether the last renewal failed, as all do at a store of an older format.
-    is_refused: bool,
     /// `None` until the store has answered.
     clock: Option<StoreClockEstimate>,
     others: OtherLeases,
@@ -107,15 +105,9 @@ impl LeaseKeeper {
             list_sent_at: None,
             renewed_at: None,
             is_in_flight: false,
-            is_refused: false,
             clock: None,
             others: OtherLeases::new(id, is_alone),
         }
-    }
-
-    /// Whether the store has leases, or may have them.
-    pub(crate) fn is_in_use(&self) -> bool {
-        !self.is_refused
     }
 
     /// Whether the store has answered a [greeting](Self::greeting).
@@ -131,7 +123,7 @@ impl LeaseKeeper {
     }
 
     /// A renewal without effect, because no store has a list of version 0. Its answer tells the
-    /// store's time, and whether the store has leases at all.
+    /// store's time.
     pub(crate) fn greeting(&mut self, now: Instant) -> LeaseRenewal {
         self.begin_renewal(now);
         LeaseRenewal {
@@ -182,7 +174,6 @@ impl LeaseKeeper {
         let clock = StoreClockEstimate::after_answer(self.clock, asked_at, table.now, now);
         self.clock = Some(clock);
         self.is_in_flight = false;
-        self.is_refused = false;
 
         let is_own =
             |lease: &Lease| lease.term.ingestor == self.id && lease.term.version == self.version;
@@ -198,14 +189,6 @@ impl LeaseKeeper {
     pub(crate) fn not_appended(&mut self) {
         self.is_in_flight = false;
         self.list_sent_at = None;
-    }
-
-    /// The store takes no leases.
-    pub(crate) fn refused(&mut self) {
-        self.not_appended();
-        self.is_refused = true;
-        self.clock = None;
-        self.others.clear();
     }
 
     /// What the other ingestors say of a publisher, for the time after `since`.

@@ -22,7 +22,6 @@
 
 mod address;
 mod append;
-mod compat;
 pub mod decode;
 mod driver;
 mod expiry;
@@ -55,7 +54,6 @@ use simulation::{network, random};
 
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
-pub use compat::claims_route;
 pub use expiry::{ExpiryTracker, StoredPublishers};
 pub use findings::{CountedFinding, FindingText, Findings};
 pub use http::http_routes;

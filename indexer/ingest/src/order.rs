@@ -206,9 +206,6 @@ pub(crate) struct Sequencer {
     is_replay_unanswered: bool,
     /// Whether the latest replay came to its end mark.
     was_replay_complete: bool,
-    /// Whether the publisher was `exact` until its engine was absent. The next replay then starts
-    /// at 0.
-    was_exact_before_absence: bool,
     /// Whether the state had no message of the publisher when the newest replay was requested.
     did_replay_begin_empty: bool,
     stale_detector: StaleSequenceDetector,
@@ -249,7 +246,6 @@ impl Sequencer {
             failed_replay: None,
             is_replay_unanswered: false,
             was_replay_complete: false,
-            was_exact_before_absence: false,
             did_replay_begin_empty: false,
             stale_detector: StaleSequenceDetector::default(),
             snapshots: SnapshotAttempts::default(),
@@ -436,7 +432,6 @@ impl Sequencer {
             && old.incarnation != new.incarnation
         {
             self.failed_replay = None;
-            self.was_exact_before_absence = false;
         }
 
         let was_suspect = self.cursor().is_some_and(|old| old.trust <= Trust::Suspect);

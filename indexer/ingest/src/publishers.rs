@@ -26,7 +26,7 @@ use crate::address::TcpAddress;
 use crate::append::BatchLimits;
 use crate::findings::FindingText;
 use crate::lease::LeaseKeeper;
-use crate::order::{LeaseCrossCheckVerdict, ReplayEnd, Work};
+use crate::order::{ReplayEnd, Work};
 use crate::random::HashState;
 use crate::receive::queue::{ConnectionId, MessageBurst, PublisherMessages, share_bytes};
 use crate::receive::resolver::PublisherStreamDescriptor;
@@ -506,15 +506,7 @@ impl Publishers {
         let has_leases = self.lease.is_established();
         known.sequencer.set_store_has_leases(has_leases);
         let result = change(known, &self.context);
-
-        let has_lease = self.lease.is_in_use();
-        if has_lease {
-            self.wants_renewal |= known.has_update_for_lease();
-        } else {
-            known
-                .sequencer
-                .apply_cross_check(LeaseCrossCheckVerdict::NobodyHears);
-        }
+        self.wants_renewal |= known.has_update_for_lease();
 
         let ready = known.sequencer.ready_bytes();
         let held = known.sequencer.held_bytes();
@@ -539,8 +531,7 @@ impl Publishers {
         start_replay_tasks(known, publisher, &self.replayer);
         known.start_snapshot_task(publisher, &self.replayer);
 
-        let is_held_back =
-            has_lease && self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();
+        let is_held_back = self.pending_bytes < HELD_REPLAY_BYTES && known.awaits_end_of_replay();
         if known.sequencer.has_work() && !is_held_back {
             let interval = match known.sequencer.next_live_sequence() {
                 Some(next) if known.decode_steps.may_wait_from(next) => DECODE_BATCH_INTERVAL,

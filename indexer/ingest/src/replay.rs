@@ -250,14 +250,12 @@ impl Replayer {
         self.tasks.spawn(watch).abort_handle()
     }
 
-    /// Sends [`ReplayUpdate::Absent`] for a publisher that has lost its connection: soon if its
-    /// replay socket is closed too. Otherwise its engine may be running, and it is absent only if the
-    /// caller `waits_for_return` in vain.
+    /// Sends [`ReplayUpdate::Absent`] for a publisher that has lost its connection, if its replay
+    /// socket is closed too. Otherwise its engine may be running.
     pub(crate) fn await_absence(
         &self,
         publisher: &Arc<Publisher>,
         address: TcpAddress,
-        waits_for_return: bool,
     ) -> AbortHandle {
         let replayer = self.clone();
         let publisher = Arc::clone(publisher);
@@ -268,10 +266,7 @@ impl Replayer {
             tokio::time::sleep(CLOSING_TIME).await;
 
             if !is_refused(&address, deadline).await {
-                if !waits_for_return {
-                    return;
-                }
-                tokio::time::sleep_until(deadline).await;
+                return;
             }
 
             replayer

@@ -26,9 +26,6 @@ pub struct IngestSettings {
     /// Reject a message if the IP address in its topic differs from its source address, also from
     /// this machine and the hosts of `access.networks.events`. Leave it off behind NAT.
     pub require_source_address: bool,
-    /// Omit the events that the first release of KVAtlas cannot read. Needed only while
-    /// [upgrading](../guides/operate/upgrading.md) from that release on Redis.
-    pub older_readers: bool,
     /// Subscribe only to topics with this prefix.
     pub topic_prefix: String,
     /// How long an engine may be disconnected from all ingestors before its blocks are removed from
@@ -69,10 +66,6 @@ pub struct IngestSettings {
     /// The listen address of `kvatlas ingestor` for metrics, health checks and operator commands.
     /// `kvatlas standalone` uses `scorer.http` instead.
     pub http: ListenAddress,
-    /// Has no effect.
-    pub peers: Vec<String>,
-    /// Has no effect.
-    pub peer_name: Option<String>,
     /// The hosts that may send events for any engine.
     #[serde(skip)]
     pub senders: Allowlist,
@@ -122,7 +115,6 @@ impl Default for IngestSettings {
             connect: Vec::new(),
             replay_port: None,
             require_source_address: false,
-            older_readers: false,
             topic_prefix: String::new(),
             forget_after: Duration::from_secs(15 * 60),
             medium_lifetimes: MediumLifetimes::default(),
@@ -135,8 +127,6 @@ impl Default for IngestSettings {
             batch_delay: Duration::from_millis(2),
             replay_timeout: Duration::from_secs(5),
             http: ListenAddress::any(7501),
-            peers: Vec::new(),
-            peer_name: None,
             senders: Allowlist::EVERYBODY,
             joining_time: Duration::from_secs(3),
             cluster: "default".to_owned(),

@@ -11,7 +11,6 @@
 //! `BlockStored` events are translated here, and those of offload tiers in [`tiers`].
 
 mod clears;
-mod compat;
 mod early;
 mod engine;
 mod groups;
@@ -58,8 +57,6 @@ const DIGESTS: usize = 8192;
 pub(crate) struct TranslateContext {
     pub(crate) findings: Findings,
     pub(crate) metrics: IngestMetrics,
-    /// Whether to leave out key spaces that the first release cannot read; see [`compat`].
-    pub(crate) older_readers: bool,
     /// No engine then has a CPU tier of its own, whatever its events look like; see [`clears`].
     pub(crate) is_cpu_tier_shared: bool,
     first_blocks: Arc<Mutex<FirstBlockHashes>>,
@@ -78,7 +75,6 @@ impl TranslateContext {
         Self {
             findings,
             metrics,
-            older_readers: false,
             is_cpu_tier_shared: false,
             first_blocks: Arc::default(),
             unknown_fields: Arc::default(),
@@ -242,9 +238,6 @@ impl Translator {
         }
         self.cpu_tier.end_message(received.sequence);
         self.translate_errors(&message.errors, &mut pending, context);
-        if context.older_readers {
-            self.withhold_from_older_readers(&mut pending, context);
-        }
 
         self.offloaded
             .follow(&pending.message.changes, now, &context.offloaded);

@@ -126,7 +126,7 @@ impl State {
                 fingerprint.add(delta);
             }
         }
-        // Outside the fingerprint, because 0.2.0 applies the same rules without these deltas.
+        // Outside the fingerprint, because stored fingerprints of these rules lack these deltas.
         if !supported_learning && self.limits.supports_learning() {
             let phases = self.phases_missing_from(&deltas[from..]);
             deltas.extend(phases);

@@ -14,7 +14,7 @@
 //!
 //! All durable changes go through one writer, in order. `marker` and `record` have the formats.
 
-mod compat;
+mod chunked_snapshot;
 mod database;
 mod error;
 mod head;

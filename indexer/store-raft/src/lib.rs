@@ -12,7 +12,6 @@
 //!  state_machine, rpc                          what openraft needs besides the disk
 //!  replay                                      from the snapshot to the end of the log
 //!  cluster                                     the members and the leader, as a node sees them
-//!  compat                                      for members of the first release
 //!  proposals, watch, leadership, membership    the parts of a node
 //!  admin                                       the operators' client
 //!  node                                        holds the parts
@@ -31,7 +30,6 @@
 mod admin;
 mod bootstrap;
 mod cluster;
-mod compat;
 pub mod disk;
 mod followed_store;
 #[cfg(test)]

@@ -25,7 +25,6 @@ use crate::types::NodeId;
 
 const GUIDE: &str = "docs/guides/operate/store.md";
 
-// Scorers of 0.5.0 recognise the findings about absent members by these two texts.
 const EXPECTED_ALL: &str = "all nodes of the store: with fewer, it may stop at the next loss";
 const EXPECTED_MAJORITY: &str = "more than half of the nodes";
 

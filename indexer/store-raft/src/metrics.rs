@@ -167,7 +167,6 @@ fn read_status(scrape: &mut Scrape, status: &NodeStatus, disk: &DiskStats) {
 
     let help = "Time since this node was last known to be up to date";
     let age_seconds = status.age_ms.map(|age_ms| age_ms as f64 / 1e3);
-    scrape.gauge("kvatlas_store_raft_head_age_ms", help, status.age_ms);
     scrape.gauge("kvatlas_store_raft_head_age_seconds", help, age_seconds);
 
     scrape.gauge(

@@ -27,7 +27,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{RaftCluster, WriteResult};
-use crate::compat::BackwardCompatibleEventFilter;
 use crate::health::majority_lost;
 use crate::metrics::NodeMetrics;
 use crate::types::{Proposal, TypeConfig};
@@ -59,7 +58,6 @@ pub(crate) struct ProposalQueue {
     queue: mpsc::Sender<QueuedProposal>,
     /// One permit per byte that may wait.
     queue_permits: Arc<Semaphore>,
-    pub(crate) first_release: BackwardCompatibleEventFilter,
     /// Cancelled once this process has first negotiated the store's configuration with the members.
     /// Appends wait for that, so that a new store's configuration precedes its first batch.
     pub(crate) negotiating: CancellationToken,
@@ -88,7 +86,6 @@ impl ProposalQueue {
             metrics,
             queue,
             queue_permits: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
-            first_release: BackwardCompatibleEventFilter::default(),
             negotiating: CancellationToken::new(),
         };
         (proposals, proposer.run(waiting))
@@ -119,8 +116,7 @@ impl ProposalQueue {
             });
         }
 
-        let mut batch = stamped(batch, clock);
-        self.first_release.apply(&mut batch);
+        let batch = stamped(batch, clock);
         // Plain data: postcard cannot fail.
         let mut encoded = Vec::with_capacity(bytes);
         postcard::to_extend(batch.as_ref(), &mut encoded).expect("a batch encodes");

@@ -199,7 +199,7 @@ impl Drop for RaftStore {
 #[async_trait]
 impl IndexWriter for RaftStore {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
-        // A new store has no rules until it has negotiated, and would refuse a lease as an old store does.
+        // A new store has no rules until it has negotiated.
         let has_waited = self.leads();
         if has_waited {
             self.node.proposals.negotiated().await;
@@ -211,7 +211,7 @@ impl IndexWriter for RaftStore {
 
         // A follower may not have applied the newest configuration yet.
         if has_waited && self.leads() {
-            Err(AppendError::older_format())
+            Err(AppendError::awaiting_rules())
         } else {
             let leader = self.leader();
             Err(AppendError::NotLeader { leader })

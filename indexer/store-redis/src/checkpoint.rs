@@ -4,8 +4,7 @@
 //! has changed. The pieces of a failed checkpoint are deleted by their writer, or else by the next one.
 //!
 //! A full Redis with a `volatile-*` policy evicts every key that has a TTL. So pieces have none, and
-//! `meta` has the lease's holder and its end by the server's clock. The key `lease` repeats that with a
-//! TTL, because processes of 0.4.0 know only this key.
+//! `meta` has the lease's holder and its end by the server's clock.
 //!
 //! The activating script trims the stream and removes the previous checkpoint.
 //! Only entries that a checkpoint covers are trimmed. Scorers write checkpoints. An ingestor loads
@@ -165,8 +164,7 @@ static DISCARD: LazyLock<Script> =
 static ACTIVATE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/checkpoint.lua")));
 
-/// Earlier checkpoints whose pieces are looked for. A process of 0.3.0 leaves them behind, and may fail
-/// 240 times within the TTL that it gives them.
+/// Earlier checkpoints whose pieces are looked for. Each writer that dies leaves its pieces behind.
 const EARLIER_CHECKPOINTS: u64 = 256;
 
 /// Pieces deleted by one script call.
@@ -316,7 +314,7 @@ impl CheckpointWriter {
         let end_ms = self.server_ms().await? + lease_ms;
 
         let mut invocation = script.prepare_invoke();
-        invocation.key(self.keys.lease()).key(self.keys.meta());
+        invocation.key(self.keys.meta());
         invocation.arg(&self.token).arg(lease_ms).arg(end_ms);
         Ok(invocation)
     }
@@ -374,7 +372,6 @@ impl CheckpointWriter {
     ) -> Result<CheckpointOutcome, LinkError> {
         let mut invocation = ACTIVATE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
-        invocation.key(self.keys.lease());
         for index in 0..new.count {
             invocation.key(self.keys.piece(new.number, index));
         }

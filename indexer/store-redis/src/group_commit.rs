@@ -251,7 +251,6 @@ impl GroupCommitter {
             AppendReply::Full { publishers } => self.publishers = publishers,
             AppendReply::Capped(stream) => {
                 self.observe_stream(stream, maxmemory);
-                // A scorer of 0.3.0 would wait for a longer stream.
                 make_room(&self.link, &self.keys).await?;
                 return Err(capped(stream.grown(), most));
             }

@@ -20,7 +20,6 @@
 mod budget;
 mod checkpoint;
 mod commit;
-mod compat;
 mod connection;
 mod epoch;
 mod error;

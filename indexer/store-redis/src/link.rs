@@ -95,19 +95,6 @@ impl MasterLink {
             .await
     }
 
-    /// Runs a command whose refusal by the server is not an error.
-    pub(crate) async fn command_or_refusal(&self, command: &Cmd) -> Result<(), LinkError> {
-        let connected = self.connected().await?;
-        let mut connection = connected.connection.clone();
-        let request = async {
-            match command.exec_async(&mut connection).await {
-                Err(error) if is_refusal_only(&error) => Ok(()),
-                result => result,
-            }
-        };
-        self.reply(&connected, request).await
-    }
-
     pub(crate) async fn commands<T: FromRedisValue>(
         &self,
         commands: &Pipeline,

@@ -1,7 +1,7 @@
 //! Reports a Redis that is short of memory or may evict keys, and makes room in one that is full.
 //!
-//! The [budget](crate::budget) does not hold if `maxmemory` was lowered, if other data shares the
-//! server, or if 0.3.0 has filled it. Only a checkpoint can then shorten the stream, so the scripts
+//! The [budget](crate::budget) does not hold if `maxmemory` was lowered, or if other data shares the
+//! server. Only a checkpoint can then shorten the stream, so the scripts
 //! that lead to one also write beyond `maxmemory`. Appends never do.
 //!
 //! Redis checks its memory only until a script's first write, and a deletion always passes
@@ -89,7 +89,7 @@ impl MemoryWarningReporter {
 
 fn eviction_finding(policy: &str, prefix: &str) -> Finding {
     let risk = if policy.starts_with("volatile-") {
-        "a checkpoint then evicts other data that has a TTL, and processes of 0.4.0 or older cannot finish one"
+        "a checkpoint then evicts other data that has a TTL"
     } else {
         "that can destroy the index"
     };

@@ -3,8 +3,7 @@
 //!
 //! Every process registers its offer, the version and the limit that it supports, in
 //! `{prefix}:readers`. A process that finds that the offers call for another configuration appends
-//! it to the stream. The first configuration waits for an [`OldReleaseProbeTiming`], which detects
-//! processes that register nothing.
+//! it to the stream.
 //!
 //! Each process reads `maxmemory` itself. Only one that has the index lowers a default limit.
 
@@ -17,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::budget;
-use crate::compat::OldReleaseProbeTiming;
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{MasterLink, ServerInfo, millis};
@@ -48,9 +46,6 @@ pub(crate) struct ConfigurationNegotiator {
     epoch: String,
     /// When this process first saw `epoch`.
     epoch_seen_at: Instant,
-    /// Whether no older process can be reading: this one began the history, or has seen a
-    /// configuration that Redis may have lost since.
-    needs_no_challenge: bool,
     /// The rules that were last seen in force. Redis may have lost them since.
     rules_seen: Option<Rules>,
     /// The distinct offers that count, each with the polls since it was last in `readers`.
@@ -63,7 +58,6 @@ pub(crate) struct ConfigurationNegotiator {
 struct RegisteredOffer {
     offer: ConfigurationOffer,
     renewed_ms: u64,
-    uptime_ms: u64,
 }
 
 impl ConfigurationNegotiator {
@@ -72,7 +66,6 @@ impl ConfigurationNegotiator {
         link: MasterLink,
         follower: StreamFollower,
         metrics: RedisMetrics,
-        began_history: bool,
     ) -> Self {
         Self {
             keys: RedisKeyNames::new(&settings.prefix),
@@ -83,7 +76,6 @@ impl ConfigurationNegotiator {
             started: Instant::now(),
             epoch: String::new(),
             epoch_seen_at: Instant::now(),
-            needs_no_challenge: began_history && !settings.state.keep_format,
             rules_seen: None,
             offers: Vec::new(),
             findings: AgreementFindings::new(settings.state.offer()),
@@ -139,7 +131,7 @@ impl ConfigurationNegotiator {
 
         let mut offers: Vec<_> = self.offers.iter().map(|(offer, _)| *offer).collect();
         for offer in &mut offers {
-            offer.capacity = offer.capacity.and(capacity);
+            offer.capacity = capacity;
         }
         if let Some(rules) = self.rules_seen
             && self.is_epoch_new()
@@ -163,21 +155,11 @@ impl ConfigurationNegotiator {
             return Ok(());
         };
 
-        let youngest_ms = registered.iter().map(|process| process.uptime_ms).min();
-        let challenge =
-            OldReleaseProbeTiming::new(self.settings.registration, youngest_ms.unwrap_or(0));
-
         let mut invocation = CONFIGURE.prepare_invoke();
         invocation.key(self.keys.meta()).key(self.keys.stream());
         invocation.arg(origin).arg(current_text);
         invocation.arg(format!("{} {}", agreed.rules.0, agreed.blocks));
         invocation.arg(encode_batch(&configuring(agreed, false))?);
-        invocation
-            .arg(u8::from(self.needs_no_challenge))
-            .arg(now_ms);
-        invocation
-            .arg(challenge.duration_ms)
-            .arg(challenge.pause_ms);
 
         if self.link.script(&mut invocation).await?.text()? == "done" {
             tracing::info!(
@@ -185,7 +167,6 @@ impl ConfigurationNegotiator {
                 blocks = agreed.blocks,
                 "the store has a new configuration"
             );
-            self.needs_no_challenge = true;
             self.rules_seen = Some(agreed.rules);
         }
         Ok(())
@@ -226,7 +207,6 @@ impl ConfigurationNegotiator {
     /// differs from this process's own.
     fn observe(&mut self, epoch: String, current: Option<Configuration>) {
         if let Some(current) = current {
-            self.needs_no_challenge = true;
             self.rules_seen = Some(current.rules);
         }
 
@@ -242,12 +222,7 @@ impl ConfigurationNegotiator {
     async fn register(&self, now_ms: u64) -> Result<Vec<RegisteredOffer>, LinkError> {
         let key = self.keys.readers();
 
-        // A kept format must come back if Redis loses its configuration.
-        let mut own = self.settings.state.offer();
-        if let Some(seen) = self.rules_seen {
-            own.rules = seen.clamp(own.rules, Rules::NEWEST);
-        }
-
+        let own = self.settings.state.offer();
         let uptime_ms = millis(self.started.elapsed());
         let kind = if own.is_default { "default" } else { "set" };
         let value = format!("{} {} {now_ms} {uptime_ms} {kind}", own.rules.0, own.blocks);
@@ -299,23 +274,16 @@ fn offer(text: &str) -> Option<ConfigurationOffer> {
     ))
 }
 
-/// Reads `RULES BLOCKS RENEWED UPTIME default|set`, and ignores what follows. A process of 0.3.0 lacks
-/// the last word, and would undo a limit that follows from `maxmemory`.
+/// Reads `RULES BLOCKS RENEWED UPTIME default|set`, and ignores what follows. Only 0.6.0 reads the
+/// uptime, and it deletes an offer that has none.
 fn registration(text: &str) -> Option<RegisteredOffer> {
     let mut words = text.split(' ').skip(2);
     let renewed_ms = words.next()?.parse().ok()?;
-    let uptime_ms = words.next()?.parse().ok()?;
+    let kind = words.nth(1)?;
 
-    let mut offer = offer(text)?;
-    if let Some(kind) = words.next() {
-        offer.is_default = kind == "default";
-        // Each poll puts Redis's present capacity here.
-        offer.capacity = Some(u64::MAX);
-    }
-
-    Some(RegisteredOffer {
-        offer,
-        renewed_ms,
-        uptime_ms,
-    })
+    let offer = ConfigurationOffer {
+        is_default: kind == "default",
+        ..offer(text)?
+    };
+    Some(RegisteredOffer { offer, renewed_ms })
 }

@@ -103,8 +103,7 @@ pub struct RedisSettings {
     pub batch_bytes_max: usize,
     /// Replicas that must have a commit before it is acknowledged; 0 for none.
     pub replicas_min: u32,
-    /// How long the offer of a process counts after it was last renewed. A challenge to processes
-    /// of older releases lasts a third of it.
+    /// How long the offer of a process counts after it was last renewed.
     pub registration: Duration,
     pub checkpoint: CheckpointSettings,
     pub state: StateSettings,

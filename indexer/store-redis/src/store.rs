@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::commit::CommitQueueSender;
 use crate::connection::check_tls;
-use crate::epoch::{EpochStart, open};
+use crate::epoch::open;
 use crate::error::ConnectError;
 use crate::expiry::ExpiryClock;
 use crate::follow::{StreamFollower, start_watch};
@@ -85,13 +85,11 @@ impl RedisStore {
                 closed.clone(),
             );
 
-            let began_history = opened.began == EpochStart::Fresh;
             let mut negotiator = ConfigurationNegotiator::new(
                 Arc::clone(&settings),
                 clock.clone(),
                 follower.clone(),
                 metrics.clone(),
-                began_history,
             );
             negotiator.negotiate().await;
             tokio::spawn(negotiator.run(closed.clone()));
@@ -154,7 +152,7 @@ impl IndexWriter for RedisStore {
 
         let needed = batch.rules_needed();
         if needed > Rules::FIRST && needed > rules_in_force(&self.clock, &self.keys).await? {
-            return Err(AppendError::older_format());
+            return Err(AppendError::awaiting_rules());
         }
 
         let started_at = tokio::time::Instant::now();

@@ -5,8 +5,7 @@
 //!
 //! ```text
 //!  {prefix}:meta      hash: epoch, revision, server, origin, publishers, total, cp and cp_* (the active
-//!                     checkpoint), lease and lease_end (who writes the next one), configuration,
-//!                     challenged (the time of the last challenge)
+//!                     checkpoint), lease and lease_end (who writes the next one), configuration
 //!  {prefix}:readers   hash: process -> its offer, the time of renewal, uptime
 //!  {prefix}:leases    hash: ingestor -> its lease's term; ingestor:publishers -> its list
 //!  {prefix}:stream    entry <revision>-0: b (batch), t (bytes of all batches so far); a begins an epoch
@@ -44,16 +43,6 @@ impl RedisKeyNames {
         format!("{}stream", self.base)
     }
 
-    /// The token of the process that writes checkpoints.
-    pub(crate) fn lease(&self) -> String {
-        format!("{}lease", self.base)
-    }
-
-    /// See [`announce_loading`](crate::compat::announce_loading).
-    pub(crate) fn loading(&self) -> String {
-        format!("{}loading", self.base)
-    }
-
     /// What each process can read, and its limit.
     pub(crate) fn readers(&self) -> String {
         format!("{}readers", self.base)
@@ -83,8 +72,8 @@ impl RedisKeyNames {
 /// drains, format 2 also a configuration, and format 1 also routes.
 pub const FORMAT: u8 = 6;
 
-/// The oldest format that has `rules`. A value is written with it, so that older releases read all
-/// that they can.
+/// The oldest format that has `rules`. A value is written with it, so that the previous release reads all
+/// that it can.
 fn format_of(rules: Rules) -> u8 {
     match rules {
         Rules::FIRST => 2,

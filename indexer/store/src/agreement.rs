@@ -14,13 +14,6 @@ use std::time::Duration;
 
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use proto_model::{Batch, Command, Configuration, HistoryId, Revision, Rules};
-use tokio::time::Instant;
-
-/// The subject of the finding that a store keeps an older format.
-pub const STORE_FORMAT: &str = "format of the store";
-
-/// The processes of a new store agree within this time, so an older format is no finding before.
-const AGREED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long an incident that is over stays a finding, so that an operator can see it.
 pub(crate) const INCIDENT_SHOWN: Duration = Duration::from_secs(600);
@@ -32,15 +25,14 @@ pub struct ConfigurationOffer {
     pub blocks: u64,
     /// Whether `blocks` is only the upper bound of a limit that follows from the store's memory.
     pub is_default: bool,
-    /// The blocks that fit into memory. `None` if that is unknown, as with 0.3.0.
+    /// The blocks that fit into memory. `None` if that is unknown.
     pub capacity: Option<u64>,
 }
 
-/// Reports where the configuration in force falls short of what this process could do.
+/// Reports a limit in force that is higher than this process's own.
 #[derive(Debug)]
 pub struct AgreementFindings {
     own: ConfigurationOffer,
-    started: Instant,
     reporter: FindingReporter,
 }
 
@@ -49,18 +41,14 @@ impl AgreementFindings {
     pub fn new(own: ConfigurationOffer) -> Self {
         Self {
             own,
-            started: Instant::now(),
             reporter: FindingReporter::default(),
         }
     }
 
     pub fn report(&self, in_force: Option<Configuration>) {
-        let mut found = Vec::new();
-        found.extend(self.own.limit_finding(in_force.map(|agreed| agreed.blocks)));
-        if self.own.keeps_format() || self.started.elapsed() >= AGREED_WITHIN {
-            found.extend(self.own.format_finding(Rules::of(in_force)));
-        }
-        self.reporter.set(found);
+        let blocks_in_force = in_force.map(|agreed| agreed.blocks);
+        let found = self.own.limit_finding(blocks_in_force);
+        self.reporter.set(Vec::from_iter(found));
     }
 }
 
@@ -83,47 +71,8 @@ impl ConfigurationOffer {
         let blocks = current.map(|current| current.blocks);
         Self {
             capacity: blocks,
-            ..Self::fixed(Rules::FIRST, blocks.unwrap_or(0))
+            ..Self::fixed(Rules::MINIMUM, blocks.unwrap_or(0))
         }
-    }
-
-    fn keeps_format(self) -> bool {
-        self.rules < Rules::NEWEST
-    }
-
-    fn format_finding(self, in_force: Rules) -> Option<Finding> {
-        let missing = match in_force {
-            Rules::FIRST | Rules::SECOND => "learning, leases and shared drains are off",
-            Rules::THIRD => "learning is off",
-            Rules::FOURTH => "every lost message begins a check that drops blocks in use",
-            _ => return None,
-        };
-        let (cause, fix) = if self.keeps_format() {
-            (
-                "store.keep_format is set",
-                "once you will not roll back, remove store.keep_format from all processes",
-            )
-        } else {
-            (
-                "another of its processes is older, is unreachable or has store.keep_format",
-                "run all processes of the store with this release and without store.keep_format",
-            )
-        };
-
-        Some(Finding {
-            level: Level::Warning,
-            kind: FindingKind::OldStoreFormat,
-            subject: STORE_FORMAT.to_owned(),
-            seen: format!(
-                "{missing}: the store stays at rules version {}, because {cause}",
-                in_force.0
-            ),
-            expected: format!(
-                "version {}, with which the index recovers from missed events",
-                Rules::NEWEST.0
-            ),
-            fix: fix.to_owned(),
-        })
     }
 
     /// A finding if the store holds more than this process is set to.
@@ -170,10 +119,10 @@ pub fn negotiate(
 
     let agreed = Configuration {
         history,
-        rules: rules.max(Rules::of(current)),
+        rules: rules.max(Rules::MINIMUM).max(Rules::of(current)),
         blocks: asked.max()?,
     };
-    (agreed.rules > Rules::FIRST && Some(agreed) != current).then_some(agreed)
+    (Some(agreed) != current).then_some(agreed)
 }
 
 /// A store at its limit drops whole tiers, so a limit falls no further than to 1.25 times the blocks
@@ -229,34 +178,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_format_is_a_finding_that_names_its_cause() {
-        let finding =
-            |rules, in_force| ConfigurationOffer::fixed(rules, 1).format_finding(in_force);
-
-        for (offered, in_force, missing, cause) in [
-            (
-                Rules::FIRST,
-                Rules::THIRD,
-                "learning is",
-                "keep_format is set",
-            ),
-            (Rules::FIRST, Rules::FIRST, "leases", "keep_format is set"),
-            (Rules::NEWEST, Rules::THIRD, "learning is", "another"),
-            (
-                Rules::NEWEST,
-                Rules::FOURTH,
-                "every lost message",
-                "another",
-            ),
-        ] {
-            let seen = finding(offered, in_force).expect("a finding").seen;
-            assert!(seen.contains(missing) && seen.contains(cause), "{seen}");
-        }
-
-        assert_eq!(finding(Rules::FIRST, Rules::NEWEST), None);
-    }
-
-    #[test]
     fn negotiation_picks_common_rules_and_highest_block_limit() {
         let offer = |rules, blocks| Some(ConfigurationOffer::fixed(Rules(rules), blocks));
         let of = |(rules, blocks)| Configuration {
@@ -266,14 +187,16 @@ mod tests {
         };
 
         for (current, offers, expected) in [
-            (None, [offer(2, 5), offer(2, 9)], Some((2, 9))),
-            (None, [offer(2, 5), offer(1, 5)], None),
-            (None, [offer(2, 5), None], None),
-            (Some((2, 5)), [offer(2, 5), offer(3, 5)], None),
-            (Some((2, 5)), [offer(3, 5), offer(3, 5)], Some((3, 5))),
-            (Some((2, 5)), [offer(1, 9), None], Some((2, 9))),
-            (Some((2, 9)), [offer(2, 5), None], None),
-            (Some((2, 9)), [offer(2, 5), offer(2, 5)], Some((2, 5))),
+            (None, [offer(5, 5), offer(5, 9)], Some((5, 9))),
+            (None, [offer(5, 5), None], Some((5, 5))),
+            (Some((2, 5)), [offer(5, 5), offer(1, 5)], Some((5, 5))),
+            (Some((2, 5)), [offer(5, 5), None], Some((5, 5))),
+            (Some((5, 5)), [offer(5, 5), offer(6, 5)], None),
+            (Some((5, 5)), [offer(6, 5), None], None),
+            (Some((5, 5)), [offer(6, 5), offer(6, 5)], Some((6, 5))),
+            (Some((6, 5)), [offer(5, 9), None], Some((6, 9))),
+            (Some((5, 9)), [offer(5, 5), None], None),
+            (Some((5, 9)), [offer(5, 5), offer(5, 5)], Some((5, 5))),
         ] {
             let current = current.map(of);
             let offers =
@@ -308,10 +231,10 @@ mod tests {
 
     #[test]
     fn default_block_limit_follows_the_smallest_memory_once_all_processes_state_theirs() {
-        let older = |blocks| ConfigurationOffer::fixed(Rules::NEWEST, blocks);
+        let unknown_memory = |blocks| ConfigurationOffer::fixed(Rules::NEWEST, blocks);
         let set = |blocks| ConfigurationOffer {
             capacity: Some(100),
-            ..older(blocks)
+            ..unknown_memory(blocks)
         };
         let silent = ConfigurationOffer::of_silent(with_limit(200));
 
@@ -319,8 +242,8 @@ mod tests {
             ([fitting(100), fitting(300)], 100),
             ([fitting(400), fitting(300)], 300),
             ([fitting(4000), fitting(3000)], DEFAULT_MAX),
-            ([fitting(100), older(DEFAULT_MAX)], DEFAULT_MAX),
-            ([fitting(100), older(5)], DEFAULT_MAX),
+            ([fitting(100), unknown_memory(DEFAULT_MAX)], DEFAULT_MAX),
+            ([fitting(100), unknown_memory(5)], DEFAULT_MAX),
             ([fitting(100), silent], 200),
             ([fitting(300), silent], 200),
             ([fitting(100), set(5000)], 5000),

@@ -152,10 +152,6 @@ impl IndexWriter for EmbeddedStore {
             return Err(AppendError::TooLarge { bytes, limit });
         }
 
-        if !self.watched.has_rules_for(batch) {
-            return Err(AppendError::older_format());
-        }
-
         let batch = stamped(batch, clock);
         if let Some(journal) = &self.journal {
             return journal.append(&batch).await;

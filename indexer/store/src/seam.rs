@@ -63,8 +63,7 @@ pub enum AppendError {
         /// The leader's address (`host:port`), where it is known.
         leader: Option<String>,
     },
-    /// The store takes other batches, but not this one: it keeps an older format, or the writer
-    /// lacks the right.
+    /// The store takes other batches, but the writer lacks the right for this one.
     #[error("{reason}")]
     Refused { reason: String },
     /// The store cannot take the batch now. Whether it was appended is not known.
@@ -83,13 +82,12 @@ fn leader_hint(leader: &Option<String>) -> String {
 }
 
 impl AppendError {
-    /// The refusal of a batch that [needs](Batch::rules_needed) newer rules than those in force.
+    /// For a batch that [needs](Batch::rules_needed) newer rules than those in force. A store that is
+    /// new, or has opened old data, agrees on its rules within seconds.
     #[must_use]
-    pub fn older_format() -> Self {
-        let reason = "the store keeps an older format: upgrade all its processes, and remove \
-                      store.keep_format";
-        Self::Refused {
-            reason: reason.to_owned(),
+    pub fn awaiting_rules() -> Self {
+        Self::Unavailable {
+            reason: "the store's processes have yet to agree on its format".to_owned(),
         }
     }
 

@@ -21,9 +21,6 @@ pub struct StateSettings {
     /// Reads this process's memory limit, which may change while it runs. Gives `None` if that
     /// memory is not the store's.
     pub read_capacity: fn() -> Option<MemoryCapacity>,
-    /// Keeps the store at the format that it has, so that the release that wrote it can be started
-    /// again. A new store gets the oldest format that is written.
-    pub keep_format: bool,
     /// Bytes of recent deltas that are always kept. A watcher that resumes from before the oldest
     /// delta gets a snapshot.
     pub ring_bytes: usize,
@@ -46,7 +43,6 @@ impl Default for StateSettings {
             limits: StateLimits::default(),
             has_default_blocks: false,
             read_capacity: || None,
-            keep_format: false,
             ring_bytes: 64 << 20,
             ring_time: Duration::ZERO,
             ring_bytes_max: usize::MAX,
@@ -60,14 +56,8 @@ impl Default for StateSettings {
 impl StateSettings {
     #[must_use]
     pub fn offer(&self) -> ConfigurationOffer {
-        // The rules in force never go back, so offering the first ones keeps any.
-        let rules = if self.keep_format {
-            Rules::FIRST
-        } else {
-            Rules::NEWEST
-        };
         ConfigurationOffer {
-            rules,
+            rules: Rules::NEWEST,
             blocks: self.limits.blocks as u64,
             is_default: self.has_default_blocks,
             capacity: (self.read_capacity)().map(|capacity| capacity.blocks),

@@ -46,8 +46,6 @@ pub struct StoreSource {
     pub tls: StoreTls,
     /// For a Redis store, the `store.blocks` of that store's ingestors. Default: that setting's default.
     pub blocks: Option<NonZeroUsize>,
-    /// Like `store.keep_format`, for a Redis store.
-    pub keep_format: bool,
 }
 
 impl StoreSource {

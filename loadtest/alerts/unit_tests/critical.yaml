@@ -121,14 +121,6 @@ tests:
   - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s",cluster="b"}', values: 0 1x59}
   alert_rule_test: *no-events-from-minute-4
 
-- name: KVAtlasNoEvents fires when one of two stores is empty at a scorer of 0.5.0, and engines are missing
-  interval: 1m
-  input_series:
-  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="a"}', values: 3x60}
-  - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s",cluster="b"}', values: 3 0x59}
-  - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0 3x59}
-  alert_rule_test: *no-events-from-minute-4
-
 - name: a store that is scaled to zero beside another store's lost engine wakes nobody
   interval: 1m
   input_series:

@@ -36,19 +36,6 @@ tests:
   alert_rule_test:
   - {eval_time: 8m, alertname: KVAtlasFinding, exp_alerts: [*accepted]}
 
-- name: a process of 0.5.0 has one alert beside the kinds of newer ones, also if a newer scorer counts its finding
-  interval: 1m
-  input_series:
-  - {series: 'kvatlas_process_findings{job="kvatlas",pod="old"}', values: 1x15}
-  - {series: 'kvatlas_process_findings{job="kvatlas",pod="s"}', values: 1x5 2x9}
-  - {series: 'kvatlas_process_findings_by_kind{job="kvatlas",pod="s",kind="redis_eviction"}', values: 1x15}
-  - {series: 'kvatlas_process_findings_by_kind{job="kvatlas",pod="s",kind="unknown"}', values: _x6 1x9}
-  alert_rule_test:
-  - eval_time: 5m
-    alertname: KVAtlasFinding
-    exp_alerts: &both [*accepted, {exp_labels: {severity: warning, part: unknown, kind: unknown}}]
-  - {eval_time: 15m, alertname: KVAtlasFinding, exp_alerts: *both}
-
 - name: processes without findings fire nothing
   interval: 1m
   input_series:

@@ -5,7 +5,7 @@ tests:
 - name: KVAtlasDown names the role without a ready pod, and a scraped pod without the gauge is ready
   interval: 1m
   input_series:
-  - {series: 'up{namespace="default",service="q-store",pod="of-0.4.0"}', values: 1x10}
+  - {series: 'up{namespace="default",service="q-store",pod="n"}', values: 1x10}
   - {series: 'up{namespace="default",service="q-ingestor",pod="i"}', values: 1x5 0x4}
   - {series: 'up{namespace="default",service="q-scorer",pod="s"}', values: 1x10}
   - {series: 'kvatlas_process_ready{namespace="default",service="q-scorer",pod="s"}', values: 1 0x5 1x3}

@@ -21,7 +21,6 @@ use crate::findings::FindingsRecorder;
 use crate::fleet::{ANCHOR_BLOCKS, Fleet};
 use crate::incarnations::ObservedIncarnations;
 use crate::revisions::RevisionTimeline;
-use crate::scenario::Scenario;
 use crate::scheduler::{self, SchedulerClient};
 use crate::second_name::{self, ComparedScorer};
 use crate::warm::WarmEngine;
@@ -82,8 +81,7 @@ impl World {
         world.wait_for_anchor().await?;
         world.start_checkers(seed)?;
         world.start_schedulers()?;
-        // A scorer of 0.3.0 neither copies the engines' names nor offers them.
-        if settings.backend != Backend::Standalone && settings.scenario != Scenario::Upgrade {
+        if settings.backend != Backend::Standalone {
             world.start_comparing_scorers().await?;
         }
 

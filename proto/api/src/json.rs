@@ -42,7 +42,6 @@ names!(state, v1::ReplicaState, Unspecified => "unknown", Starting => "starting"
     Stale => "stale");
 names!(peer_state, v1::PeerState, Unspecified => "unknown", Starting => "starting", Live => "live",
     Lost => "lost", Unheard => "unheard");
-// A scorer of the first release does not send the field, and looks up whole prompts.
 names!(extent, v1::PromptExtent, Unspecified => "whole", Whole => "whole", UntilMedia => "until_media",
     FirstPrompt => "first_prompt");
 names!(obstacle, v1::prefix_trace::Obstacle, Unspecified => "none", PromptLogprobs => "prompt_logprobs",

@@ -9,7 +9,6 @@
 //! or reset. A *medium* is a cache tier, such as GPU or CPU memory. A *membership* is an index
 //! entry: one block that one publisher holds on one medium.
 
-mod compat;
 mod endpoint;
 pub mod engine;
 mod ids;

@@ -129,7 +129,7 @@ class Server:
                 answer["error"] = self._token.explain(answer["error"])
             raise refusal(answer)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            if status in (401, 403):  # Older releases and proxies refuse in plain text.
+            if status in (401, 403):  # Proxies refuse in plain text.
                 text = content.decode(errors="replace").strip()
                 if status == 401:
                     raise Error("unauthenticated", self._token.explain(text)) from None

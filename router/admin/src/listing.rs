@@ -1,7 +1,4 @@
 //! The answer of `GET /v1/pool`, and that of `GET /v1/pools`, which adds up all pickers.
-//!
-//! Commands also read the answers of older processes, so fields that 0.1.0 (Raft 3) lacks have
-//! defaults.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -44,7 +41,7 @@ pub struct EndpointListing {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pod_uid: String,
     /// The label `llm-d.ai/role`, which `--prefill` and `--decode` set too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     /// A drained endpoint gets no new requests.
     pub drained: bool,
@@ -54,14 +51,12 @@ pub struct EndpointListing {
     /// In-flight requests from this process.
     pub requests: u32,
     /// Conversations that this process sent there last, and that are likely to go on.
-    #[serde(default)]
     pub conversations: u32,
     /// The tokens that would be computed again without this engine. Each context is weighted by the
     /// chance that its conversation goes on.
-    #[serde(default)]
     pub live_tokens: u64,
     /// The engine is drained, but other engines may still be told to fetch from it.
-    #[serde(default, rename = "source")]
+    #[serde(rename = "source")]
     pub is_p2p_source: bool,
     /// Requests name this prefill engine in a header, and no sidecar sends it their prompts.
     #[serde(default, rename = "bypassed", skip_serializing_if = "Not::not")]
@@ -69,38 +64,33 @@ pub struct EndpointListing {
     /// `None` if the engine's metrics are missing or stale.
     pub load: Option<ListedLoad>,
     /// The capacity of the KV caches of all ranks, if the engine's metrics give it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_tokens: Option<u32>,
     /// Why there is no load, unless the engine's metrics may simply be switched off.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub no_load: Option<EndpointProblem>,
-    /// `up`, or another state of the engine monitor. Empty from a process that has no monitor.
-    #[serde(default)]
+    /// `up`, or another state of the engine monitor.
     pub state: String,
     /// Why the engine is not up.
     pub cause: Option<EndpointProblem>,
-    #[serde(default)]
     pub kind: EngineKind,
     pub version: Option<String>,
     /// The data-parallel ranks that the engine's metrics name.
-    #[serde(default)]
     pub ranks: Vec<u32>,
-    #[serde(default)]
     pub models: Vec<String>,
     /// `models` without adapters, and without the path that SGLang lists after new weights.
-    #[serde(default)]
     pub base_models: Vec<String>,
     /// The pool's `namespace/name`. Set in the list of all pickers' pools, like the next two fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// The pickers' `epp.cluster`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// Each state with the pickers that see it, if they do not all see the same.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub disagreement: Option<String>,
     /// Set for another cluster. `load` is then that of the cluster's mean engine.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<ListedPeer>,
 }
 
@@ -155,9 +145,7 @@ pub struct DrainAnswer {
     /// The selected endpoints. The problems name the pickers that may not obey.
     #[serde(flatten)]
     pub pool: PoolListing,
-    /// `None` from a picker of an older release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drain: Option<DrainProgress>,
+    pub drain: DrainProgress,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::response::Json;
+use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
 use common_server::access::Caller;
 use common_server::finding::Level;
@@ -19,6 +19,7 @@ use ipnet::IpNet;
 use router_decision::Decider;
 use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
 use router_monitor::{Engine, Engines, PoolSnapshot};
+use serde::Serialize;
 
 pub use self::administer::{Administration, AdministrationOutcome};
 use self::administer::{Administrator, administer};
@@ -210,7 +211,7 @@ async fn change(
     Path(change): Path<String>,
     caller: Caller,
     Json(edit): Json<PoolEdit>,
-) -> Result<Json<DrainAnswer>, HttpError> {
+) -> Result<Response, HttpError> {
     authorize(&caller, &admin.operators)?;
     let endpoint = &edit.endpoint;
     if edit.this_picker && change != "drain" {
@@ -218,11 +219,10 @@ async fn change(
         return Err((StatusCode::BAD_REQUEST, reason.to_owned()));
     }
 
-    let without_drain = |pool| DrainAnswer { pool, drain: None };
     let changed = match change.as_str() {
-        "add" => admin.add(endpoint).await.map(without_drain),
-        "drain" => admin.drain(endpoint, edit.this_picker).await,
-        "remove" => admin.remove(endpoint).map(without_drain),
+        "add" => admin.add(endpoint).await.map(json),
+        "drain" => admin.drain(endpoint, edit.this_picker).await.map(json),
+        "remove" => admin.remove(endpoint).map(json),
         _ => {
             let known = "there are /v1/pool/add, /v1/pool/drain and /v1/pool/remove\n";
             return Err((StatusCode::NOT_FOUND, known.to_owned()));
@@ -230,8 +230,11 @@ async fn change(
     };
     caller.audit(&format!("pool: {change} {endpoint}"), changed.is_ok());
 
-    let changed = changed.map_err(|error| (http_status(&error), format!("{error}\n")))?;
-    Ok(Json(changed))
+    changed.map_err(|error| (http_status(&error), format!("{error}\n")))
+}
+
+fn json(answer: impl Serialize) -> Response {
+    Json(answer).into_response()
 }
 
 fn http_status(error: &PoolControlError) -> StatusCode {

@@ -322,9 +322,7 @@ impl<'a> RequestCostModel<'a> {
             .any(|candidate| candidate.fetched_tokens > 0);
 
         let missing_at = |candidate: &Candidate| {
-            if policy.is_by_load_alone() {
-                prompt_tokens
-            } else if has_p2p_source {
+            if has_p2p_source {
                 (prompt_tokens - f64::from(candidate.reusable_tokens)).max(0.0)
             } else if request.prompt_tokens > 0 {
                 prompt_tokens * (1.0 - share(candidate.prefix))
@@ -335,9 +333,7 @@ impl<'a> RequestCostModel<'a> {
         let mut missing: Vec<f64> = candidates.iter().map(missing_at).collect();
 
         let pool = PoolMeans::of(policy, candidates, prompt_tokens);
-        if !policy.is_by_load_alone() {
-            attention::deduct(&mut missing, candidates, &pool);
-        }
+        attention::deduct(&mut missing, candidates, &pool);
         let new_tokens = missing.iter().copied().fold(f64::INFINITY, f64::min);
 
         // A copy of a shared prefix serves later requests too, which makes up for what it evicts until the

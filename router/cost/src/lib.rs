@@ -23,7 +23,6 @@ mod adapters;
 mod admission;
 mod candidate;
 mod capacity;
-mod compat;
 mod cost;
 mod demand;
 mod jitter;

@@ -53,22 +53,6 @@ pub struct Policy {
     pub saturated_waiting: u32,
     /// An engine counts as saturated if more than this fraction of its KV cache is in use.
     pub saturated_kv_usage: f64,
-
-    // The remaining fields belong to `compat`. A new setting goes above this line.
-    /// `0` routes by load alone. Other values have no effect.
-    pub prefix_weight: Option<f64>,
-    /// Has no effect.
-    pub queue_weight: Option<f64>,
-    /// Has no effect.
-    pub running_weight: Option<f64>,
-    /// Has no effect.
-    pub kv_weight: Option<f64>,
-    /// Has no effect.
-    pub saved_factor: Option<f64>,
-    /// Has no effect.
-    pub slack_tokens: Option<f64>,
-    /// Has no effect.
-    pub running_tokens: Option<f64>,
 }
 
 impl Default for Policy {
@@ -86,13 +70,6 @@ impl Default for Policy {
             near_tie: 0.001,
             saturated_waiting: 5,
             saturated_kv_usage: 0.8,
-            prefix_weight: None,
-            queue_weight: None,
-            running_weight: None,
-            kv_weight: None,
-            saved_factor: None,
-            slack_tokens: None,
-            running_tokens: None,
         }
     }
 }

@@ -69,7 +69,7 @@ pub trait Decide: Send + Sync + 'static {
     }
 
     /// [`Scorers::sample_keys`](crate::Scorers::sample_keys), for a gateway's peers.
-    async fn sample_keys(&self, _after: u64, _is_dense: bool) -> Result<Bytes, ScoreError> {
+    async fn sample_keys(&self, _after: u64) -> Result<Bytes, ScoreError> {
         Err(ScoreError::NoScorer)
     }
 }

@@ -416,8 +416,8 @@ impl Decide for Decider {
         }
     }
 
-    async fn sample_keys(&self, after: u64, is_dense: bool) -> Result<Bytes, ScoreError> {
-        self.scorers.sample_keys(after, is_dense).await
+    async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {
+        self.scorers.sample_keys(after).await
     }
 }
 

@@ -36,7 +36,7 @@ use common_live::{PeerPickerEvent, PickerUpdateExchange, ReceivedUpdate};
 use common_server::metrics::Gauge;
 use proto_api::v1::PickerNews;
 use router_cost::{UPDATE_INTERVAL, URGENT_UPDATE_PAUSE};
-use router_monitor::{Engines, EnginesByHashKey, SampleExchange};
+use router_monitor::{Engines, EnginesByHashKey};
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
@@ -120,11 +120,6 @@ pub(crate) fn start(
         other_pickers: scorers.stats().other_pickers.clone(),
     };
     scorers.spawn(task.run(Arc::clone(parts.notifier)));
-
-    // For scorers of 0.1.0 (Raft 4).
-    let samples = SampleExchange::new(keys(), member.id());
-    let pause = samples::pause_between_batches(settings);
-    scorers.share_readings(samples, pause, engines, settings);
     others
 }
 

@@ -9,7 +9,6 @@
 //! A scorer's failure refuses no request. The choice then rests on load and on the prompts that this
 //! picker has sent, and the decision reports a fallback.
 
-mod compat;
 mod holdings;
 mod names;
 mod query;
@@ -25,7 +24,6 @@ use parking_lot::Mutex;
 use router_discovery::Strategy;
 use router_monitor::Engines;
 
-use self::compat::OlderScorerFallback;
 use self::names::EngineNames;
 use self::query::Query;
 use crate::admit::AdmittedRequest;
@@ -51,7 +49,6 @@ pub(crate) struct PrefixMatcher {
     memory: Arc<PickerMemory>,
     stats: Arc<DecisionStats>,
     names: EngineNames,
-    older_scorers: OlderScorerFallback,
 
     /// `epp.cluster`: the scores of other clusters are not this pool's.
     cluster: Option<String>,
@@ -86,7 +83,6 @@ impl PrefixMatcher {
             memory: Arc::clone(memory),
             stats: Arc::clone(stats),
             names: EngineNames::new(settings.cluster.as_deref(), Arc::clone(engines)),
-            older_scorers: OlderScorerFallback::default(),
             cluster: settings.cluster.clone(),
             timeout: settings.scorer_timeout,
             timeout_per_mib: settings.scorer_timeout_per_mib,

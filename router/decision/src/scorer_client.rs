@@ -10,7 +10,6 @@
 
 mod api;
 mod call;
-mod compat;
 mod hedging;
 mod key_sample;
 mod node;

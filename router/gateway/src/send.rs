@@ -40,10 +40,6 @@ use retry_policy::{
 use suspects::Suspects;
 use upstream::EngineAnswer;
 
-/// Operators filter log lines by these names.
-const LOG_TARGET: &str = "router_gateway::attempts";
-const TRANSFERS_LOG_TARGET: &str = "router_gateway::transfers";
-
 type Answered = Result<EngineAnswer, EngineError>;
 
 type EnginePath = AttemptPath<Arc<Engine>>;
@@ -511,17 +507,17 @@ fn log_failure(path: &EnginePath, side: PathSide, answered: &Answered) {
 
     match answered {
         Err(EngineError::TransferWithdrawn(cause)) => {
-            tracing::info!(target: TRANSFERS_LOG_TARGET, %engine, from, cause, "no transfer: the plain body is sent");
+            tracing::info!(%engine, from, cause, "no transfer: the plain body is sent");
         }
         Err(error) => {
             let cause = std::error::Error::source(error).map(tracing::field::display);
-            tracing::warn!(target: LOG_TARGET, %engine, from, %error, cause, "no response");
+            tracing::warn!(%engine, from, %error, cause, "no response");
         }
         Ok(answer) if answer.status >= 500 && side == PathSide::KvSource => {
-            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, status = answer.status, "the prefill engine has failed");
+            tracing::warn!(%engine, status = answer.status, "the prefill engine has failed");
         }
         Ok(answer) if answer.status >= 500 && kv_source.is_some() => {
-            tracing::warn!(target: TRANSFERS_LOG_TARGET, %engine, from, status = answer.status, "the KV transfer has failed");
+            tracing::warn!(%engine, from, status = answer.status, "the KV transfer has failed");
         }
         Ok(_) => {}
     }

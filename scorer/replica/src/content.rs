@@ -1,7 +1,6 @@
 //! The data of a replica: the prefix index and the directory of publishers. All changes to them go
 //! through this module.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,7 +56,7 @@ pub struct ReplicaContent {
     drains: Mutex<ReplicatedDrains>,
     delta_time: Mutex<DeltaTime>,
     revision: AtomicU64,
-    observers: Mutex<BTreeMap<&'static str, Box<dyn DeltaObserver>>>,
+    observer: Mutex<Option<Box<dyn DeltaObserver>>>,
     replaced: CancellationToken,
     /// What an engine has evicted from each medium since the last status, with which a command's deltas end.
     evicted: Mutex<[u64; Medium::ALL.len()]>,
@@ -75,7 +74,7 @@ impl ReplicaContent {
             drains: Mutex::default(),
             delta_time: Mutex::new(DeltaTime::Snapshot(Instant::now())),
             revision: AtomicU64::new(0),
-            observers: Mutex::default(),
+            observer: Mutex::default(),
             replaced: CancellationToken::new(),
             evicted: Mutex::default(),
             outgrown: Notify::new(),
@@ -140,15 +139,13 @@ impl ReplicaContent {
         self.drains.lock().history = fingerprint.map(|fingerprint| fingerprint.history);
     }
 
-    /// Replaces the observer of this name. When this returns, the earlier one gets no further call.
-    pub fn set_observer(&self, name: &'static str, observer: Option<Box<dyn DeltaObserver>>) {
-        let mut observers = self.observers.lock();
-        observers.remove(name);
-        observers.extend(observer.map(|observer| (name, observer)));
+    /// Replaces the observer. When this returns, the earlier one gets no further call.
+    pub fn set_observer(&self, observer: Option<Box<dyn DeltaObserver>>) {
+        *self.observer.lock() = observer;
     }
 
-    pub(crate) fn notify_observers(&self, applied: &[Delta]) {
-        for observer in self.observers.lock().values() {
+    pub(crate) fn notify_observer(&self, applied: &[Delta]) {
+        if let Some(observer) = &*self.observer.lock() {
             observer.applied(applied);
         }
     }

@@ -292,7 +292,7 @@ fn apply_change(replica: &Replica, item: WatchItem) -> Result<WatchItemEffect, W
             replica
                 .stored_blocks
                 .observe(content, &deltas, applied_at_ms);
-            content.notify_observers(&deltas);
+            content.notify_observer(&deltas);
         }),
         WatchItem::Heartbeat {
             revision, at_ms, ..

@@ -81,13 +81,6 @@ impl ReplicaMetricsSnapshots {
         );
         self.by_store(
             scrape.gauges(
-                "kvatlas_scorer_age_milliseconds",
-                "Time since the last message from the store",
-            ),
-            |store| store.replica.age_ms().into(),
-        );
-        self.by_store(
-            scrape.gauges(
                 "kvatlas_scorer_live",
                 "1 while the scorer receives updates from the store",
             ),

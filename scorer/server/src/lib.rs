@@ -6,7 +6,7 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | settings and tools | `compat`, `runtime`, `settings`, `query_totals`, `metrics`, `panics` |
+//! | settings and tools | `runtime`, `settings`, `query_totals`, `metrics`, `panics` |
 //! | the models | `models`, `error` |
 //! | the index, from `scorer-replica` | `view`, `candidates`, `drains` |
 //! | other clusters | `peers` |
@@ -40,7 +40,6 @@
 mod admission;
 mod candidates;
 mod collectors;
-mod compat;
 mod drains;
 mod engine_tokens;
 mod engines;
@@ -91,8 +90,8 @@ pub use models::{
     ModelCatalog, ModelSettings, Models, ModelsSettings, PromptTokenizers, PromptsError,
 };
 pub use peers::{
-    GatewaySampleSource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleDensity,
-    SampleFailure, SampleSource, ScorerSampleSource, SilentAndDepartedEngines, follow_peer,
+    GatewaySampleSource, KeySampler, PeerGateways, PeerSample, PeerSamples, SampleFailure,
+    SampleSource, ScorerSampleSource, SilentAndDepartedEngines, follow_peer,
 };
 pub use query_totals::{QueryTotals, TypicalFailure};
 pub use reports::Reports;

@@ -16,7 +16,6 @@ mod sampler;
 mod samples;
 mod sync;
 
-pub use density::SampleDensity;
 pub use sampler::{KeySampler, SilentAndDepartedEngines};
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
@@ -24,4 +23,4 @@ pub use sync::{
 };
 
 pub(crate) use key_sample::KEYS_MAX;
-pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds, QueriedModelNames};
+pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds};

@@ -188,8 +188,8 @@ impl Routes {
         })
     }
 
-    /// Appends commands as a batch of their own, because a store of an older format refuses the whole
-    /// batch. The error is for a finding.
+    /// Appends commands as a batch of their own, so that their failure costs no routes.
+    /// The error is for a finding.
     pub(crate) async fn append_apart(
         &self,
         store: usize,

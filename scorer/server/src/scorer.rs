@@ -22,7 +22,6 @@ use tracing::{Instrument, info_span};
 
 use crate::admission::{Patience, QueryAdmissionControl, QueryArrival};
 use crate::collectors;
-use crate::compat::ReadingRelay;
 use crate::engine_tokens::{
     EngineTokenizeJob, EngineTokenizeReason, EngineTokenizer, TokenizeBudget, compare_tokens,
 };
@@ -31,7 +30,7 @@ use crate::error::ScoreError;
 use crate::metrics::{Rpc, ScorerMetrics};
 use crate::missed_hits::note_missed_hit;
 use crate::models::{Models, PromptsError};
-use crate::peers::{KEYS_MAX, KeySampler, SampleDensity};
+use crate::peers::{KEYS_MAX, KeySampler};
 use crate::prompt_text::PromptText;
 use crate::reported_hits::check_hits;
 use crate::resolve::ResolvedModelNames;
@@ -60,13 +59,10 @@ pub struct Scorer {
     streams: Arc<Semaphore>,
     draining: CancellationToken,
     decisions: Decisions,
-    dense_sampler: KeySampler,
-    /// For readers that do not ask for the dense sample, such as those of 0.3.0.
-    sparse_sampler: KeySampler,
+    sampler: KeySampler,
     /// Sees every reported decision, once it is set.
     pub counter: OnceLock<Arc<dyn DecisionCounter>>,
     hub: Arc<LiveViewHub>,
-    readings: ReadingRelay,
     metrics: ScorerMetrics,
 }
 
@@ -116,14 +112,9 @@ impl Scorer {
             metrics.engine_prompts.clone(),
         );
 
-        let sampler = |density| KeySampler::new(scoring.replicas().clone(), density, KEYS_MAX);
-        let dense_sampler = sampler(SampleDensity::DENSE);
-        let sparse_sampler = sampler(SampleDensity::SPARSE);
-
         Arc::new_cyclic(|scorer: &Weak<Self>| Self {
             hub: hub_of(Weak::clone(scorer)),
-            dense_sampler,
-            sparse_sampler,
+            sampler: KeySampler::new(scoring.replicas().clone(), KEYS_MAX),
             scoring: Arc::new(scoring),
             in_flight: Semaphore::new(settings.in_flight),
             engine_tokenizer: Arc::new(engine_tokenizer),
@@ -133,7 +124,6 @@ impl Scorer {
             draining: CancellationToken::new(),
             decisions: Decisions::new(Arc::clone(&metrics.causes)),
             counter: OnceLock::new(),
-            readings: ReadingRelay::default(),
             settings,
             metrics,
         })
@@ -159,14 +149,10 @@ impl Scorer {
         &self.decisions
     }
 
-    /// Collects each sample of keys while peers ask for it. Never returns.
+    /// Collects the sample of keys while peers ask for it. Never returns.
     pub async fn collect_key_samples(&self) {
         let engines = Arc::clone(self.scoring.engines());
-        let read_facts = move || engines.pool_facts();
-        tokio::join!(
-            self.dense_sampler.run(read_facts.clone()),
-            self.sparse_sampler.run(read_facts)
-        );
+        self.sampler.run(move || engines.pool_facts()).await;
     }
 
     /// The sample of keys for peers, or its changes after a position.
@@ -182,15 +168,10 @@ impl Scorer {
             return Err(Failure::new(FailureKind::Unavailable, text));
         }
 
-        let sampler = if request.dense {
-            &self.dense_sampler
-        } else {
-            &self.sparse_sampler
-        };
         Ok(KeySample {
             cluster: self.engines().settings.cluster.clone(),
             models: self.engines().other_names(),
-            ..sampler.read(request.after)
+            ..self.sampler.read(request.after)
         })
     }
 
@@ -276,10 +257,6 @@ impl Scorer {
             collectors::read_peers(scrape, scoring.peers());
             collectors::read_live_view(scrape, &hub);
         });
-    }
-
-    pub(crate) fn readings(&self) -> &ReadingRelay {
-        &self.readings
     }
 
     /// Keeps a picker's decisions, and checks their predictions against what engines reported.

@@ -93,7 +93,6 @@ async fn check(source: &ConfigArgs, role: Option<Role>, no_files: bool) -> Resul
     if role.is_none_or(Role::scores) {
         notes.extend(check_models(&config)?);
     }
-    notes.extend(config.epp.policy.without_effect());
     Ok(notes)
 }
 

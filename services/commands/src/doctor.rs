@@ -75,7 +75,7 @@ pub(crate) async fn run(args: DoctorArgs) -> Result<ExitCode> {
     }
 }
 
-/// `None` if the process does not answer, or is of a release that knows only itself.
+/// `None` if the process does not answer.
 async fn fetch_answer(args: &DoctorArgs) -> Option<FindingsAnswer> {
     if !args.ask.knows_http_url() {
         return None;

@@ -3,7 +3,6 @@
 mod addresses;
 mod cli;
 mod client;
-mod compat;
 mod config;
 mod doctor;
 mod endpoints;

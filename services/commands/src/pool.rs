@@ -11,7 +11,6 @@ use router_admin::{EndpointListing, ListedPeer, PoolListing};
 use services_overview::AnswerScope;
 
 use crate::cli::{ConnectionArgs, PoolAction, PoolArgs};
-use crate::compat;
 use crate::table::{Table, escaped};
 
 /// Prints the pool, or applies a change and prints the affected endpoints.
@@ -58,24 +57,16 @@ struct PoolAnswer {
 }
 
 impl PoolClient<'_> {
-    /// The pools of all pickers. A process of an older release lists only its own.
+    /// The pools of all pickers.
     #[expect(clippy::print_stderr, reason = "the note is not part of the list")]
     async fn list_all_pools(&self) -> Result<PoolAnswer> {
         let url = format!("{}/v1/pools", self.ask.http_url());
         let (status, text) = self.ask.get(&url).await?;
-        if status == 404 {
-            return self.list().await;
-        }
 
         let scope: AnswerScope = serde_json::from_str(&text).unwrap_or_default();
         if let Some(note) = scope.note() {
             eprintln!("kvatlas: {}", escaped(&note));
         }
-        self.parse(status, text)
-    }
-
-    async fn list(&self) -> Result<PoolAnswer> {
-        let (status, text) = self.ask.get(&self.url).await?;
         self.parse(status, text)
     }
 
@@ -151,7 +142,7 @@ fn table_of<'a>(endpoints: impl IntoIterator<Item = &'a EndpointListing>) -> Str
 }
 
 fn state(endpoint: &EndpointListing) -> &str {
-    let state = compat::endpoint_state(endpoint).unwrap_or(&endpoint.state);
+    let state = endpoint.state.as_str();
     if state == "draining" && endpoint.drained && !endpoint.is_needed() {
         return "drained";
     }

@@ -133,7 +133,6 @@ fn of_metrics(metrics: &EngineReportedHitTotals) -> String {
 /// The end of the sentence about the hit rate, which says how it is known.
 fn basis_of(hits: &[CacheHitsOfBasis]) -> String {
     match hits {
-        // An older scorer does not say.
         [] => ", estimated where engines reported none.".to_owned(),
         [only] => format!(", {}.", escaped(&only.label)),
         parts => {

@@ -11,7 +11,6 @@ impl Config {
     pub fn notes(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let mut notes = Vec::from_iter(self.telemetry.note());
-            notes.extend(self.ingest.note().map(str::to_owned));
             notes.extend(uninherited_store_settings(self));
 
             if self.store.peers.len() == 2 {

@@ -44,10 +44,6 @@ pub struct StoreSection {
     /// [highest value applies](store.md#limits) if store nodes, or processes that share a Redis store,
     /// disagree. Default: what fits into the store's memory.
     pub blocks: Option<NonZeroUsize>,
-    /// Keep the store's current data format, so that an [upgrade](../guides/operate/upgrading.md)
-    /// from 0.1.0 can be rolled back. A store that starts empty gets the oldest format, without
-    /// learning or leases.
-    pub keep_format: bool,
     /// The unique ID of this store node, 1 or higher.
     pub node_id: Option<u64>,
     /// A store node's gRPC listen address for ingestors, scorers and other nodes.
@@ -83,7 +79,6 @@ impl Default for StoreSection {
             copy_from: None,
             history: ByteSize(StateSettings::default().ring_bytes as u64),
             blocks: None,
-            keep_format: false,
             node_id: None,
             listen: ListenAddress::any(7400),
             advertise: None,
@@ -106,7 +101,6 @@ impl StoreSection {
             redis: self.redis.clone(),
             tls: self.tls.clone(),
             blocks: self.blocks,
-            keep_format: self.keep_format,
         }
     }
 

@@ -11,7 +11,6 @@
 
 mod cluster;
 mod comparison;
-mod compat;
 mod coverage;
 mod dashboard;
 mod findings;

@@ -1,19 +1,18 @@
 //! Broadcasts the store's list of drained engines to every connected process, together with each
 //! picker's progress in draining them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use proto_api::v1::PickerPresence;
 use proto_api::{Failure, v1};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::{LiveViewHub, PROCESSES_MAX, ProcessDeparture};
+use super::{LiveViewHub, ProcessDeparture};
 
 /// How often the store's drains are looked at.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -30,9 +29,6 @@ const MISSING_AFTER_SILENCE: Duration = Duration::from_secs(300);
 
 /// How long a picker is listed after its stream has ended.
 const LISTED_FOR: Duration = Duration::from_secs(600);
-
-/// Longer than the interval between the calls of a picker of 0.1.0 (Raft 4).
-const OLDER_PICKER_TTL: Duration = Duration::from_secs(3);
 
 /// The limits of a report.
 const NAME_BYTES_MAX: usize = 16 << 10;
@@ -56,8 +52,6 @@ pub(crate) struct DrainRelay {
     pub(crate) store: OnceLock<Arc<dyn DrainStore>>,
     /// Wakes the relay when a process has reported.
     pub(super) notifier: Notify,
-    /// When each picker of an older release has last called.
-    older_pickers: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl LiveViewHub {
@@ -92,14 +86,6 @@ impl LiveViewHub {
         }
     }
 
-    /// A picker has made a call that only pickers without the live view make.
-    pub fn note_older_picker(&self, id: u64) {
-        let mut older_pickers = self.drains.older_pickers.lock();
-        if older_pickers.len() < PROCESSES_MAX || older_pickers.contains_key(&id) {
-            older_pickers.insert(id, Instant::now());
-        }
-    }
-
     fn drain_update(&self, store: &dyn DrainStore) -> v1::DrainNews {
         let pickers = self.reporting_pickers();
         let reports = pickers.iter().filter_map(|picker| picker.report.as_ref());
@@ -109,17 +95,10 @@ impl LiveViewHub {
             .filter_map(|cluster| Some((cluster.clone(), store.read(cluster)?)))
             .collect();
 
-        // A picker of this release makes those calls too, until it has joined a scorer.
-        let mut older_pickers = self.drains.older_pickers.lock();
-        older_pickers.retain(|id, called_at| {
-            called_at.elapsed() < OLDER_PICKER_TTL && pickers.iter().all(|picker| picker.id != *id)
-        });
-
         v1::DrainNews {
             sets,
             pickers,
             is_settled: false,
-            older_pickers: older_pickers.len() as u32,
         }
     }
 
@@ -158,7 +137,6 @@ fn is_same(update: &v1::DrainNews, other: &v1::DrainNews) -> bool {
 
     update.pickers == other.pickers
         && update.is_settled == other.is_settled
-        && update.older_pickers == other.older_pickers
         && update.sets.len() == other.sets.len()
         && update.sets.iter().all(has_same_set)
 }

@@ -153,13 +153,5 @@ fn why_no_scorer(links: &[(String, ScorerLinkState)]) -> String {
         }
         _ => None,
     });
-    let is_older = links
-        .iter()
-        .any(|(_, state)| *state == ScorerLinkState::Older);
-
-    match failed {
-        Some(reason) => reason,
-        None if is_older => "the scorers are of an older release".to_owned(),
-        None => "this process knows no scorer".to_owned(),
-    }
+    failed.unwrap_or_else(|| "this process knows no scorer".to_owned())
 }

@@ -288,11 +288,6 @@ impl ScorerLinkTask {
 
     /// Returns the pause until the next try.
     fn note_failure(&self, failure: &Status, failures: u32) -> Duration {
-        if compat::is_from_older_scorer(failure) {
-            self.set_state(ScorerLinkState::Older, None);
-            return REFUSED_PAUSE;
-        }
-
         let reason = failure.message();
         self.set_state(ScorerLinkState::Failed(reason.to_owned()), None);
 
@@ -356,18 +351,4 @@ fn silent() -> Status {
 
 fn ended() -> Status {
     Status::unavailable("the scorer has ended the stream")
-}
-
-/// Scorers up to 0.1.0 (Raft 4) lack the live view.
-mod compat {
-    use tonic::{Code, Status};
-
-    /// With a list of clients, such a scorer wants the highest right for any call that it does not know.
-    pub(super) fn is_from_older_scorer(failure: &Status) -> bool {
-        match failure.code() {
-            Code::Unimplemented => true,
-            Code::PermissionDenied => failure.message().contains("needs the right to administer"),
-            _ => false,
-        }
-    }
 }

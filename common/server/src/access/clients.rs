@@ -9,9 +9,9 @@ use super::{ClientFileError, Right, digest};
 use crate::config::entries;
 use crate::credential_file;
 
-/// The Helm chart of 0.3.0 writes this line into the main file, before each account of its values.
+/// Helm charts up to 0.6.0 have written this line into the main file, before each account of its values.
 const CHART_COMMENT: &str = "# From access.serviceAccounts:";
-/// Later charts never change the main file. This drop-in file replaces those accounts.
+/// The chart never changes the main file. This drop-in file replaces those accounts.
 const CHART_ACCOUNTS: &str = "service-accounts.clients";
 
 /// Older revoked tokens are logged as unknown.

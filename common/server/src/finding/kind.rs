@@ -14,7 +14,7 @@ macro_rules! kinds {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum FindingKind {
             $($(#[doc = $meaning] $kind,)+)+
-            /// The finding is from another release, which names no kind or a new one.
+            /// The finding is from a newer release, which has further kinds.
             Unknown(Part),
         }
 
@@ -108,8 +108,6 @@ kinds! {
         LogDropped = "log_dropped",
         /// Spans are dropped
         TracesDropped = "traces_dropped",
-        /// The store keeps an older format
-        OldStoreFormat = "old_store_format",
         /// Processes differ in `store.blocks`
         StoreBlocksDiffer = "store_blocks_differ",
         /// Redis may evict keys

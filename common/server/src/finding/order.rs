@@ -27,7 +27,7 @@ pub enum Part {
     /// Calls and requests that fail or wait.
     Calls,
     Readiness,
-    /// The finding is from another release, which names no part or a new one.
+    /// The finding is from a newer release, which has further parts.
     #[default]
     #[serde(other)]
     Unknown,

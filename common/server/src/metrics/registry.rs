@@ -98,12 +98,15 @@ impl Registry {
     /// # Errors
     /// If a metric cannot be encoded.
     pub fn encode(&self) -> Result<String, fmt::Error> {
+        let mut encoded = String::new();
+        text::encode_registry(&mut encoded, &self.labelled())?;
+        Ok(encoded)
+    }
+
+    pub(super) fn labelled(&self) -> registry::Registry {
         let mut labelled = registry::Registry::with_labels(self.labels.iter().cloned());
         labelled.register_collector(Box::new(self.clone()));
-
-        let mut encoded = String::new();
-        text::encode_registry(&mut encoded, &labelled)?;
-        Ok(encoded)
+        labelled
     }
 
     pub(super) fn add(

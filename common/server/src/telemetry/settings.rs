@@ -66,7 +66,6 @@ impl TelemetrySettings {
             directives.insert(0, "info".to_owned());
         }
 
-        super::compat::add_moved_targets(&mut directives);
         directives.join(",")
     }
 

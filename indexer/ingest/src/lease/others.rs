@@ -111,10 +111,6 @@ impl OtherLeases {
         }
     }
 
-    pub(super) fn clear(&mut self) {
-        self.by_ingestor.clear();
-    }
-
     /// False during an outage of the store, and until the others have had time to renew after it.
     pub(super) fn are_current(&self, now: Instant) -> bool {
         let is_recent = |(_, answered_at)| now - answered_at < TAKE_OVER_AFTER;
@@ -218,7 +214,7 @@ impl OtherLease {
     /// That lease says only what programs without leases have written. It is never
     /// ended, because their idle engines would be missing from the next one.
     fn is_of_older_ingestors(&self) -> bool {
-        self.lease.term.ingestor == IngestorId::OLDER
+        self.lease.term.ingestor == IngestorId::STORE_API
     }
 }
 

@@ -33,21 +33,6 @@ impl Sequencer {
         }
     }
 
-    /// No ingestor receives the engine's events, so the engine may have dropped any block. Only a
-    /// store without leases must be told so, and it cannot undo the downgrade.
-    pub(crate) fn absent(&mut self) {
-        let cursor = self.cursor();
-        let is_empty = cursor.is_none_or(|cursor| cursor.next == 0) && self.idle();
-        if is_empty || matches!(self.phase, SequencerPhase::Resetting) {
-            return;
-        }
-
-        self.was_exact_before_absence |= cursor.is_some_and(|cursor| cursor.trust == Trust::Exact);
-        self.ready
-            .push_back(AppendQueueItem::MarkSuspect(self.incarnation()));
-        self.propose_downgrade(SequencerDiagnosticEvent::MarkedSuspect);
-    }
-
     /// The stored messages are not those of the process that has the engine's address.
     pub(crate) fn replaced(&mut self) {
         let is_known_empty = self.cursor.is_some() && self.expected() == 0 && self.idle();

@@ -92,11 +92,7 @@ impl Sequencer {
     /// Requests everything from one message before `expected`. The timestamp of that overlap shows
     /// whether the engine restarted behind the gap.
     fn start_replay(&mut self, expected: u64) {
-        let from = if self.was_exact_before_absence {
-            0
-        } else {
-            expected.saturating_sub(1)
-        };
+        let from = expected.saturating_sub(1);
         self.did_replay_begin_empty = expected == 0;
         self.newest_run += 1;
         let number = self.newest_run;
@@ -224,18 +220,9 @@ impl Sequencer {
         let message = &pending.message;
         let sequence = message.sequence;
         let is_first = current.last.is_none();
-        if is_first {
-            if known.is_some_and(|cursor| reveals_restart(message, &cursor)) {
-                self.stale_detector.reset_for(sequence);
-                return self.reset();
-            }
-
-            let was_exact = std::mem::take(&mut self.was_exact_before_absence);
-            let is_known = known.is_some_and(|cursor| message.timestamp <= cursor.timestamp);
-            if was_exact && sequence == 0 && is_known {
-                // The engine has all its messages, and only a new incarnation is `exact`.
-                return self.reset();
-            }
+        if is_first && known.is_some_and(|cursor| reveals_restart(message, &cursor)) {
+            self.stale_detector.reset_for(sequence);
+            return self.reset();
         }
 
         let before = current.last.replace((sequence, message.timestamp));

@@ -304,7 +304,6 @@ impl Sequencer {
         self.phase = SequencerPhase::Live;
         self.snapshots.has_loaded = true;
         self.awaits_first_message = false;
-        self.was_exact_before_absence = false;
         self.live_incarnation = self.incarnation();
         self.stale_detector = Default::default();
         self.confirmation.lacks_replay = false;

@@ -162,7 +162,6 @@ impl Publishers {
     /// The publisher has lost its last connection.
     fn disconnect(&mut self, publisher: Arc<Publisher>) {
         let replayer = self.replayer.clone();
-        let waits_for_return = self.settings.is_alone && !self.lease.is_in_use();
 
         let is_lost = self.update(&publisher, |known, _| {
             known.set_snapshot_socket(None);
@@ -176,7 +175,7 @@ impl Publishers {
                 return true;
             };
 
-            let watch = replayer.await_absence(&publisher, address, waits_for_return);
+            let watch = replayer.await_absence(&publisher, address);
             known.absence_watch = Some(watch);
 
             // The sockets that a pooled engine named hold for one connection only.
@@ -187,7 +186,7 @@ impl Publishers {
         });
 
         // Without a replay, whatever the engine sends from now on is lost to this ingestor.
-        if is_lost == Some(true) && (self.lease.is_in_use() || self.settings.is_alone) {
+        if is_lost == Some(true) {
             self.found_absent(&publisher);
         }
         self.disconnected.insert(publisher);
@@ -195,15 +194,11 @@ impl Publishers {
 
     /// The publisher's engine has ended, or cannot be heard again without a loss.
     pub(super) fn found_absent(&mut self, publisher: &Arc<Publisher>) {
-        let has_lease = self.lease.is_in_use();
-        self.wants_renewal |= has_lease;
+        self.wants_renewal = true;
 
         self.update(publisher, |known, _| {
             if known.connections.is_empty() {
                 known.sequencer.gone();
-                if !has_lease {
-                    known.sequencer.absent();
-                }
             }
         });
     }

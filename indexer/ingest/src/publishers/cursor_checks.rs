@@ -73,7 +73,7 @@ impl Publishers {
         stored: Option<Cursor>,
     ) {
         let is_urgent = self.lease.is_leaving() || check.is_unconfirmed_for(HEARD_WITHIN);
-        self.wants_renewal |= is_urgent && self.lease.is_in_use();
+        self.wants_renewal |= is_urgent;
 
         if self.idle.hears(&check.publisher) {
             return self.confirm_idle_match(check, stored);

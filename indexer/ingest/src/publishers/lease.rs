@@ -99,20 +99,12 @@ impl Publishers {
         self.want_renewal();
     }
 
-    /// The store has answered a renewal; with `None` it has not taken it.
-    pub(crate) fn renewed(&mut self, table: Option<LeaseTable>) {
+    /// The store has answered a renewal.
+    pub(crate) fn renewed(&mut self, table: LeaseTable) {
         let was_established = self.lease.is_established();
-        match table {
-            Some(table) => {
-                for released in self.lease.answered(table, Instant::now()) {
-                    self.forget_if_disconnected(&released);
-                }
-                self.wants_renewal |= !was_established;
-            }
-            None => {
-                self.lease.refused();
-                self.wants_renewal = false;
-            }
+        self.wants_renewal |= !was_established;
+        for released in self.lease.answered(table, Instant::now()) {
+            self.forget_if_disconnected(&released);
         }
 
         let mut changed = Vec::new();
@@ -188,7 +180,7 @@ impl Publishers {
             !known.is_leased
                 || (known.is_joining && known.sequencer.is_one_command_behind(COMMAND_BYTES))
         };
-        self.lease.is_in_use() && self.known.get(publisher).is_some_and(needs_it)
+        self.known.get(publisher).is_some_and(needs_it)
     }
 
     fn read_cross_check(&mut self, publisher: &Arc<Publisher>) {

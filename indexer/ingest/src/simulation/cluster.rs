@@ -124,9 +124,9 @@ struct RunningIngestor {
 
 impl Cluster {
     /// The engines run, and no ingestor does yet.
-    async fn new(seed: u64, rules: Rules) -> Self {
+    async fn new(seed: u64) -> Self {
         let store = Arc::new(Store::new(StateSettings::default()));
-        let configured = store.apply(&configuring(first_configuration(rules), false));
+        let configured = store.apply(&configuring(first_configuration(Rules::NEWEST), false));
         configured.expect("the store is open");
 
         random::install(Random(seed).fork());

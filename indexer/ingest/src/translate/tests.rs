@@ -163,25 +163,6 @@ fn block_hash_includes_lookahead_tokens() {
 }
 
 #[test]
-fn older_readers_get_no_key_space_that_they_cannot_read() {
-    let mut context = context();
-    context.older_readers = true;
-    let mut translator = translator_from_start(&context);
-    let (mut draft, mut hybrid) = (stored(&[1], 4), stored(&[1], 4));
-    (draft.lookahead_tokens, draft.lookahead_token_ids) = (1, vec![4]);
-    (hybrid.group_idx, hybrid.spec_kind) = (Some(1), Some(CacheSpecKind::Mamba));
-
-    for event in [draft, hybrid] {
-        let entry = one(&mut translator, &context, event);
-        assert_eq!(entry.message.changes, [Change::Unreadable]);
-        assert_eq!(entry.spaces[..], []);
-    }
-
-    let plain = one(&mut translator, &context, stored(&[1], 4));
-    assert_eq!(locals(&plain).len(), 1);
-}
-
-#[test]
 fn offloaded_copy_without_extra_keys_is_stored_by_hash() {
     let (mut translator, context) = (translator("e", ModelSettings::new("m")), context());
     let copy = |block_size, tokens| BlockStored {

@@ -4,8 +4,7 @@
 //!  image ──▶ a new file ──▶ durable ──▶ the head names it ──▶ durable ──▶ the old file is removed
 //! ```
 //!
-//! A crash at any point leaves the old or the new snapshot. Under older rules the snapshot lies in
-//! the database instead, as the module `compat` describes.
+//! A crash at any point leaves the old or the new snapshot.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -18,7 +17,7 @@ use super::database::snapshot_path;
 use super::error::{DiskError, OpenError, io_error};
 use super::head::StoredSnapshot;
 use super::throttle::SnapshotWriteThrottle;
-use super::{DiskSettings, NodeDisk, compat};
+use super::{DiskSettings, NodeDisk, chunked_snapshot};
 use crate::runtime;
 use crate::types::{LogId, Snapshot, SnapshotImage};
 
@@ -71,7 +70,7 @@ impl NodeDisk {
         let state = if stored.file().is_some() {
             self.read_file(stored)?
         } else {
-            compat::read_chunks(self, stored)?
+            chunked_snapshot::read_chunks(self, stored)?
         };
         Ok(SnapshotImage {
             cluster: stored.cluster,
@@ -139,9 +138,8 @@ impl NodeDisk {
         {
             return Err(DiskError::Cluster { mine, other });
         }
-        if let Some(configuration) = image.state.configuration() {
-            self.raise_format(configuration.rules)?;
-        }
+        // Formats before that of the third rules have no snapshot in a file.
+        self.raise_format(Rules::of(image.state.configuration()).max(Rules::THIRD))?;
 
         let current = self.snapshot();
         let newer = |stored: &StoredSnapshot| stored.meta.last_log_id > meta.last_log_id;
@@ -150,17 +148,15 @@ impl NodeDisk {
         }
 
         let generation = current.map_or(0, |stored| stored.generation + 1);
-        let (chunks, bytes) = self.write_image(generation, &image)?;
+        let bytes = self.write_image(generation, &image)?;
         let stored = StoredSnapshot {
             meta,
             cluster: image.cluster,
             revision: image.revision,
             bytes,
             generation,
-            chunks,
+            chunks: 0,
         };
-
-        let active_file = stored.file();
 
         self.write_now(|writer| {
             writer.head.cluster = writer.head.cluster.or(stored.cluster);
@@ -170,28 +166,21 @@ impl NodeDisk {
         self.storage.snapshot_saved.notify_waiters();
 
         let database = &*self.storage.database;
-        database.remove_files_except(active_file).map_err(failed)?;
-        if active_file.is_some() {
-            compat::remove_all_chunks(database).map_err(failed)?;
-        }
-        Ok(())
+        database
+            .remove_files_except(Some(generation))
+            .map_err(failed)?;
+        chunked_snapshot::remove_all_chunks(database).map_err(failed)
     }
 
-    /// Returns the number of chunks, which is 0 for a file, and the size in bytes.
-    fn write_image(&self, generation: u64, image: &SnapshotImage) -> Result<(u32, u64), DiskError> {
+    /// Returns the file's size in bytes.
+    fn write_image(&self, generation: u64, image: &SnapshotImage) -> Result<u64, DiskError> {
         let database = &*self.storage.database;
         let mut throttle = SnapshotWriteThrottle::new(self.settings().snapshot_bytes_per_second);
-
-        if Rules::of(image.state.configuration()) < Rules::THIRD {
-            let written = compat::write_chunks(database, generation, &image.state, throttle);
-            return written.map_err(failed);
-        }
 
         let mut parts = snapshot_file::encode(&image.state, image.revision).inspect(|part| {
             throttle.wait_for(part.as_ref().map_or(0, Vec::len));
         });
-        let bytes = database.write_file(generation, &mut parts);
-        Ok((0, bytes.map_err(failed)?))
+        database.write_file(generation, &mut parts).map_err(failed)
     }
 
     /// Waits until the active snapshot covers this entry, or the disk has failed.

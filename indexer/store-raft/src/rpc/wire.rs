@@ -166,7 +166,6 @@ pub(crate) fn append_request(
         payload: encode(&head),
         batches,
         quorum_age_ms,
-        acknowledged: None,
     };
     (message, cut)
 }
@@ -189,7 +188,7 @@ pub(crate) fn append_entries(
         ));
     }
 
-    // A deposed leader of 0.5.0 or older may read on in a log that its successor has rewritten.
+    // Such entries would come from a log that a later leader has rewritten.
     let ids = head.entries.iter().map(|entry| entry.log_id);
     let leaders = head
         .prev_log_id

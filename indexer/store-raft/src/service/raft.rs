@@ -207,9 +207,8 @@ impl StoreRaft for RaftService {
         let request = wire::append_entries(&message.payload, message.batches)?;
         self.check_leader(header.from, &request.vote)?;
 
-        // After a restart, a node of 0.5.0 or older resumes leading in its last term. A leader with a
-        // rolled-back directory would reuse log ids for other entries, so it is refused. This node
-        // then hears no leader and asks for a pre-vote, which ends that leader.
+        // A leader with a rolled-back directory would reuse log ids for other entries, so it is refused.
+        // This node then hears no leader and asks for a pre-vote, which ends that leader.
         let client = &self.node.cluster.client;
         if client.record_writes(DirectoryId(header.from_directory), header.from_writes) {
             // The sender logs no warning for this code. Its message may only have been overtaken.

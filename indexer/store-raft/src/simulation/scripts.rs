@@ -293,27 +293,3 @@ fn diverged_node_durably_adopts_the_majoritys_state() {
         });
     }
 }
-
-#[test]
-fn format_upgrade_waits_until_every_member_allows_it() {
-    let run = simulate(0, async |fleet| {
-        let is_raised = |fleet: &Fleet| fleet.running().any(|(_, store)| store.status().rules > 1);
-        fleet.settings.state.keep_format = true;
-        form(fleet, 3).await?;
-
-        fleet.settings.state.keep_format = false;
-        for id in [1, 2] {
-            restart(fleet, id).await?;
-            ready(fleet, id).await?;
-        }
-        assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 keeps it");
-
-        fleet.kill(machine(3), None);
-        assert!(!fleet.wait(LIMIT / 4, is_raised).await?, "node 3 is silent");
-
-        restart(fleet, 3).await?;
-        expect(fleet, "the format is raised", is_raised).await
-    });
-
-    assert_eq!(run.result, Ok(()));
-}

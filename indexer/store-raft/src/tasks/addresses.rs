@@ -5,10 +5,6 @@
 //! node uses. A new address is adopted once the node answers there and not at the old one. The
 //! leader then writes it into the membership, so that every node has it on disk. If all nodes have
 //! moved, they find each other at the addresses of `peers`, or `kvatlas store update` names them.
-//!
-//! During a rolling upgrade, older nodes neither send nor read these addresses. They learn them
-//! from the membership, whose format is the same. So a moved node is found only while an upgraded
-//! node leads.
 
 use std::sync::Arc;
 use std::time::Duration;

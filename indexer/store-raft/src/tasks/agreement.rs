@@ -55,17 +55,13 @@ pub(crate) async fn agree(node: Arc<Node>) {
     loop {
         let seen = without_contact(&changes.borrow_watched());
         watched.set_capacity((cluster.settings.state.read_capacity)());
-        let current = watched.configuration();
-        if cluster.leads() || current.is_none() {
+        if cluster.leads() {
             let reports = ask(&node, cluster.others()).await;
-            node.proposals.first_release.detect(&reports);
-            if cluster.leads() {
-                configure(&node, &reports).await;
-                if is_outvoted(&node, &reports).await {
-                    outvoted_polls += 1;
-                } else {
-                    outvoted_polls = 0;
-                }
+            configure(&node, &reports).await;
+            if is_outvoted(&node, &reports).await {
+                outvoted_polls += 1;
+            } else {
+                outvoted_polls = 0;
             }
         } else if let Some(leader) = cluster.leader() {
             outvoted_polls = 0;
@@ -139,7 +135,7 @@ async fn configure(node: &Node, reports: &Reports) {
         return;
     };
 
-    // No node of an older release may join between the reports and the entry.
+    // A node that joined between the reports and the entry might not know the new rules.
     let Ok(_no_change) = timeout(POLL_INTERVAL, node.membership.permit.acquire()).await else {
         return;
     };
@@ -160,7 +156,7 @@ async fn configure(node: &Node, reports: &Reports) {
 
 fn offer_of(report: &StoreNode) -> ConfigurationOffer {
     ConfigurationOffer {
-        rules: Rules(report.rules_offered).max(Rules::FIRST),
+        rules: Rules(report.rules_offered),
         blocks: report.blocks_offered,
         is_default: report.has_default_blocks,
         capacity: report.blocks_capacity,

@@ -5,7 +5,6 @@ use std::fmt::Display;
 use indexer_state::{Restorer, State};
 use proto_model::Revision;
 
-use crate::compat::announce_loading;
 use crate::epoch::HistoryMetadataAtOpen;
 use crate::error::LinkError;
 use crate::link::MasterLink;
@@ -39,8 +38,6 @@ pub(super) async fn load(
             total: 0,
         });
     }
-
-    announce_loading(link, keys).await?;
 
     let damaged = |error: &dyn Display| LinkError::Damaged(error.to_string());
     let mut restorer = Restorer::new(limits);

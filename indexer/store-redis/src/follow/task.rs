@@ -393,7 +393,6 @@ impl FollowerTask {
             .status
             .send_modify(|status| status.unwritable = reason);
 
-        // Writers do this too, unless they are of 0.3.0.
         let is_full = reply.refusal.starts_with("OOM");
         if is_full {
             make_room(&self.link, &self.keys).await?;

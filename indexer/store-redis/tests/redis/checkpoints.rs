@@ -126,11 +126,6 @@ async fn checkpoint_keeps_preceding_stream_unless_checkpoint_is_much_smaller() {
         "only one checkpoint back"
     );
     assert_eq!(checkpoint(200_000, true).await, 0);
-
-    // The checkpoints of 0.2.0 need this key for it.
-    let late = server.store().await;
-    reader_of(&late).step().await.expect("it loads");
-    assert!(server.ask::<i64>(&["TTL", "{test}:loading"]).await > 0);
 }
 
 /// No later entry shows the gap to a process that was cut off meanwhile.
@@ -170,11 +165,20 @@ async fn full_stream_refuses_appends_until_a_checkpoint() {
     let mut options = small(&server);
     options.batch_bytes_max = 50_000;
     options.checkpoint.stream_bytes_max = 70_000;
+    options.checkpoint.lease = Duration::from_secs(600);
     let store = connect(options).await;
 
     // Another process has the lease and hangs.
-    let mut hold = vec!["SET", "{test}:lease", "another"];
-    hold.extend(["PX", "600000"]);
+    let (seconds, _): (u64, u64) = server.ask(&["TIME"]).await;
+    let end_ms = ((seconds + 600) * 1000).to_string();
+    let hold = [
+        "HSET",
+        "{test}:meta",
+        "lease",
+        "another",
+        "lease_end",
+        &end_ms,
+    ];
     server.ask::<()>(&hold).await;
 
     let engine = publisher(1, 0);
@@ -193,7 +197,9 @@ async fn full_stream_refuses_appends_until_a_checkpoint() {
     assert!(said.contains("stream_bytes_max"), "{said}");
     assert_eq!(meta(&server, "cp").await, 0);
 
-    server.ask::<()>(&["DEL", "{test}:lease"]).await;
+    server
+        .ask::<()>(&["HDEL", "{test}:meta", "lease_end"])
+        .await;
     // There is no watch: the writer itself has started the follower.
     let next = append(
         &store,

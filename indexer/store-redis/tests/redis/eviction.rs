@@ -55,7 +55,7 @@ async fn full_redis_with_a_volatile_policy_gets_the_first_checkpoint_that_two_sc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn evicted_lease_of_a_dead_writer_lasts_until_its_end_unless_the_clock_was_set_back() {
+async fn lease_of_a_dead_writer_lasts_until_its_end_unless_the_clock_was_set_back() {
     for (left_ms, is_awaited) in [(1_500, true), (24 * 3_600_000, false)] {
         let server = Server::start().await;
         let store = scorer(&server, Duration::from_secs(2)).await;
@@ -76,21 +76,6 @@ async fn evicted_lease_of_a_dead_writer_lasts_until_its_end_unless_the_clock_was
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoint_writer_holds_the_lease_key_that_older_releases_read() {
-    let server = Server::start().await;
-    let store = scorer(&server, PATIENCE).await;
-    append(&store, &one(&publisher(1, 0), 0)).await;
-    // The checkpoint fails before it writes a piece.
-    let forbid = ["ACL", "SETUSER", "default", "-exists"];
-    server.ask::<()>(&forbid).await;
-
-    request_checkpoint(&server).await;
-    until(&server, "cp_last", |number| number > 0).await;
-
-    assert!(server.ask::<i64>(&["PTTL", "{test}:lease"]).await > 0);
-}
-
 /// Either would leave a piece without its predecessors, which no later writer looks for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_piece_and_discard_of_an_ended_epoch_change_nothing() {
@@ -98,8 +83,8 @@ async fn late_piece_and_discard_of_an_ended_epoch_change_nothing() {
     let state = ["HSET", "meta", "epoch", "7", "cp_last", "3", "cp", "2"];
     server.ask::<()>(&state).await;
     let write = async |keys: &[&str]| {
-        let count = (2 + keys.len()).to_string();
-        let call = ["EVAL", PIECE, &count, "lease", "meta"];
+        let count = (1 + keys.len()).to_string();
+        let call = ["EVAL", PIECE, &count, "meta"];
         let arguments = ["token", "1000", "1000", "7", "3", "bytes"];
         let words = [&call[..], keys, &arguments].concat();
         server.ask::<String>(&words).await

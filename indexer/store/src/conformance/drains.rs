@@ -7,7 +7,7 @@ use proto_model::{Revision, RouteRecorded};
 use super::append;
 use super::make::{drain_record, drains, one};
 use super::reader::Reader;
-use crate::seam::{AppendError, IndexWatch, IndexWriter};
+use crate::seam::{IndexWatch, IndexWriter};
 
 /// Waits until the store has agreed on rules that have drains and leases.
 pub(super) async fn await_newest_rules(store: &impl IndexWriter) {
@@ -17,12 +17,11 @@ pub(super) async fn await_newest_rules(store: &impl IndexWriter) {
     for _ in 0..ATTEMPTS_MAX {
         match store.append(&unchanged).await {
             Ok(_) => return,
-            Err(AppendError::Refused { .. }) => {}
             Err(error) => assert!(error.retryable(), "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("the store keeps an older format");
+    panic!("the store has agreed on no rules");
 }
 
 async fn change(store: &impl IndexWriter, ended: &[u64], begun: &[u64]) -> Revision {

@@ -20,7 +20,7 @@ use super::{OpenError, files, io_error};
 /// drains and images of runs, format 2 also a configuration, and format 1 also routes.
 pub const FORMAT: u32 = 6;
 
-/// The format of a new file: the oldest that has the rules in force, so that older releases read it.
+/// The format of a new file: the oldest that has the rules in force, so that the previous release reads it.
 pub(super) fn format_of(configuration: Option<Configuration>) -> u32 {
     match Rules::of(configuration) {
         Rules::FIRST => 2,

@@ -68,7 +68,6 @@ impl WriterLeaseKeeper {
         }
     }
 
-    /// A store of an older format refuses leases, and needs none.
     async fn renew(&self, writer: &Weak<dyn IndexWriter>) -> bool {
         let Some(writer) = writer.upgrade() else {
             return false;
@@ -153,7 +152,7 @@ impl WriterLease {
         let entries = entries.map(|(publisher, write)| write.entry(publisher));
         LeaseRenewal {
             term: LeaseTerm {
-                ingestor: IngestorId::OLDER,
+                ingestor: IngestorId::STORE_API,
                 number: now.0,
                 version: kept_version.unwrap_or(now.0),
                 renewed_at: RouteRecorded::BY_STORE,
@@ -169,7 +168,7 @@ impl WriterLease {
         let (own, of_ingestors): (Vec<_>, Vec<_>) = table
             .leases
             .iter()
-            .partition(|lease| lease.term.ingestor == IngestorId::OLDER);
+            .partition(|lease| lease.term.ingestor == IngestorId::STORE_API);
 
         // Another node's list does not say when a publisher was written to. That of 0.6.0 has all publishers.
         let stored = own.first();

@@ -7,7 +7,6 @@ use crate::agreement::INCIDENT_SHOWN;
 use crate::capacity::{MemoryCapacity, WARNING_PERCENT};
 use crate::settings::StateSettings;
 
-/// Scorers of 0.5.0 recognise the finding by this subject.
 const STORE_FULL: &str = "blocks of the store";
 
 /// How long that finding stays after blocks have given way, which frees much capacity at once.

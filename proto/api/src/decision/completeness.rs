@@ -34,7 +34,7 @@ impl EndpointScore {
             )
     }
 
-    /// Whether the index has yet to recover from missed events. Older scorers and stores name no phase.
+    /// Whether the index has yet to recover from missed events.
     #[must_use]
     pub fn is_being_learnt(&self) -> bool {
         match self.learning() {

@@ -1,7 +1,6 @@
 //! The one number by which a caller compares endpoints.
 //!
-//! The Go module repeats this sum for scorers up to 0.4.0. Both are held against
-//! `proto/golden/weighted-tokens.json`.
+//! `proto/golden/weighted-tokens.json` has examples.
 
 use proto_model::ATTENTION_ONLY_WEIGHT;
 
@@ -27,7 +26,7 @@ impl EndpointScore {
     }
 
     /// The tokens after `reusable_tokens` of which a hybrid model's engine holds the attention blocks, but
-    /// no state or window. Always 0 from scorers up to 0.4.0.
+    /// no state or window.
     #[must_use]
     pub fn attention_only_tokens(&self) -> u32 {
         match self.matched_tokens.checked_div(self.block_size) {

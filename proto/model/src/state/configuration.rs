@@ -15,7 +15,7 @@ use crate::{BlockKey, Delta, Holder, LearningPhase, Medium, Publisher};
 ///    where `StateLimits::rules` has reached it, so that old logs replay as they did. A store puts
 ///    the version in its log once all its processes offer it (`indexer/store/src/agreement.rs`).
 /// 2. Name the version in `rules_needed` of a new kind of [`Command`](crate::Command) or [`Delta`].
-///    Stores then refuse the command under older rules, and keep the delta from older readers.
+///    Stores then defer the command under older rules, and keep the delta from older readers.
 /// 3. Keep old data readable: `git grep -l postcard:: indexer` lists the readers. Raft's entries and
 ///    snapshots carry no format number, so add variants at the end of an enum, and never change the
 ///    fields of a stored variant.
@@ -31,7 +31,7 @@ use crate::{BlockKey, Delta, Holder, LearningPhase, Medium, Publisher};
 pub struct Rules(pub u32);
 
 impl Rules {
-    /// The rules of a history without a [`Configuration`], and of a process that reports none.
+    /// The rules of a history without a [`Configuration`].
     pub const FIRST: Self = Self(1);
     /// Adds the configuration, the fingerprint, and each publisher's share of a full state.
     pub const SECOND: Self = Self(2);
@@ -41,6 +41,9 @@ impl Rules {
     pub const FOURTH: Self = Self(4);
     /// A gap begins no sweep, which a command does instead. Fewer engines are `done`.
     pub const FIFTH: Self = Self(5);
+    /// The lowest version that a store agrees on, because every supported release applies it. Lower
+    /// ones only replay stored logs.
+    pub const MINIMUM: Self = Self::FIFTH;
     /// The highest version that this program can apply.
     pub const NEWEST: Self = Self::FIFTH;
 

@@ -24,12 +24,12 @@ pub struct IngestorId(pub u64);
 impl IngestorId {
     /// The programs that append through the `Store` API, and renew no lease. A node holds this lease for them.
     /// It can confirm the publishers that other leases name, and asks nothing of the rest.
-    pub const OLDER: Self = Self(0);
+    pub const STORE_API: Self = Self(0);
 
-    /// Never [`Self::OLDER`].
+    /// Never [`Self::STORE_API`].
     #[must_use]
     pub fn from_random(number: u64) -> Self {
-        Self(number.max(Self::OLDER.0 + 1))
+        Self(number.max(Self::STORE_API.0 + 1))
     }
 
     /// Of the ingestors that hear an endpoint, the one with the highest bid keeps it.
@@ -163,7 +163,7 @@ impl Lease {
     /// store without leases, or while a full lease may have left publishers out. Linear in the lists.
     pub fn are_required<'a>(mut leases: impl Iterator<Item = &'a Self> + Clone) -> bool {
         let has_full_lease = leases.clone().any(Self::is_full);
-        !has_full_lease && leases.any(|lease| lease.term.ingestor != IngestorId::OLDER)
+        !has_full_lease && leases.any(|lease| lease.term.ingestor != IngestorId::STORE_API)
     }
 
     fn is_full(&self) -> bool {
@@ -205,7 +205,7 @@ impl PublisherLeaseStatus {
         let before_renewal = term.renewed_at.0.saturating_sub(heard_at.0);
         let age = elapsed.saturating_add(Duration::from_micros(before_renewal));
 
-        self.needs_lease |= term.ingestor != IngestorId::OLDER;
+        self.needs_lease |= term.ingestor != IngestorId::STORE_API;
         self.is_heard |= unheard_since.is_none() && age <= Lease::DURATION;
         self.youngest = Some(self.youngest.map_or(age, |youngest| youngest.min(age)));
     }

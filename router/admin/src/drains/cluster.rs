@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common_live::{DrainUpdatesByScorer, LiveViewMember, ScorerLinkState};
+use common_live::{DrainUpdatesByScorer, LiveViewMember};
 use parking_lot::Mutex;
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
@@ -149,35 +149,17 @@ impl ClusterDrains {
         if !pickers.is_complete {
             awaited.insert("a scorer that knows all pickers".to_owned());
         }
-        if pickers.older > 0 {
-            problems.insert(format!(
-                "pickers of an older release ({}) ignore this drain, and --wait does not wait for \
-                 them: drain the engine at each one that serves this pool",
-                pickers.older
-            ));
-        }
-        let links = self.member.links();
-        if links
-            .iter()
-            .any(|(_, state)| *state == ScorerLinkState::Older)
-        {
-            problems.insert(
-                "a scorer is of an older release, so pickers of that release may be unseen. They \
-                 ignore this drain: drain the engine at each one that serves this pool"
-                    .to_owned(),
-            );
-        }
 
         DrainAnswer {
             pool: PoolListing {
                 endpoints,
                 problems: problems.into_iter().collect(),
             },
-            drain: Some(DrainProgress {
+            drain: DrainProgress {
                 is_shared: true,
                 awaited: awaited.into_iter().collect(),
                 unreached: Vec::new(),
-            }),
+            },
         }
     }
 

@@ -13,8 +13,6 @@ pub(super) struct PickerDrainReports<'a> {
     by_id: BTreeMap<u64, &'a ReportingPicker>,
     /// Some scorer is reached that every picker has had the time to join.
     pub(super) is_complete: bool,
-    /// Those of an older release, whatever their pools. Each calls only one scorer.
-    pub(super) older: u32,
 }
 
 /// One picker of a drain's pool.
@@ -39,7 +37,6 @@ impl<'a> PickerDrainReports<'a> {
         Self {
             by_id,
             is_complete: updates.values().any(|update| update.is_settled),
-            older: updates.values().map(|update| update.older_pickers).sum(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::http::{Extensions, StatusCode};
-use axum::response::Json;
+use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{get, post};
 use common_live::LiveViewMember;
 use common_server::access::Caller;
@@ -90,7 +90,7 @@ async fn change(
     caller: Caller,
     extensions: Extensions,
     Json(edit): Json<PoolEdit>,
-) -> Result<Json<DrainAnswer>, HttpError> {
+) -> Result<Response, HttpError> {
     authorize(&caller, &process.operators)?;
     let id = &edit.endpoint;
     if edit.this_picker || !matches!(change.as_str(), "drain" | "add") {
@@ -106,17 +106,21 @@ async fn change(
     caller.audit(&format!("pool: {change} {id}"), changed.is_ok());
 
     changed?;
-    let mut answer = process.answer(id, selected);
-    if change == "add" {
-        answer.drain = None;
-        answer.pool.problems.clear();
-
-        let mut endpoints = answer.pool.endpoints.iter();
-        if endpoints.any(|endpoint| endpoint.is_terminating) {
-            answer.pool.problems.push(stays_drained(id));
-        }
+    let answer = process.answer(id, selected);
+    if change == "drain" {
+        return Ok(Json(answer).into_response());
     }
-    Ok(Json(answer))
+
+    let mut pool = answer.pool;
+    pool.problems.clear();
+    if pool
+        .endpoints
+        .iter()
+        .any(|endpoint| endpoint.is_terminating)
+    {
+        pool.problems.push(stays_drained(id));
+    }
+    Ok(Json(pool).into_response())
 }
 
 impl DrainHandler {

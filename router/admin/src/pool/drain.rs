@@ -45,9 +45,7 @@ impl PoolAdmin {
             let mut answer = self.own_progress(id);
             let problem = format!("only this picker obeys the drain, because {reason}");
             answer.pool.problems.push(problem);
-            if !compat::is_older_format(&reason) {
-                answer.drain.get_or_insert_default().unreached = others.into_iter().collect();
-            }
+            answer.drain.unreached = others.into_iter().collect();
             return Ok(answer);
         }
 
@@ -151,7 +149,7 @@ impl PoolAdmin {
                 endpoints,
                 problems: Vec::new(),
             },
-            drain: Some(progress),
+            drain: progress,
         }
     }
 
@@ -181,13 +179,5 @@ impl PoolAdmin {
             name,
         };
         names.into_iter().map(pool).collect()
-    }
-}
-
-/// A store that keeps the format of 0.1.0 (Raft 4) has no drains. Operators then drain at each picker.
-mod compat {
-    /// The store's refusal reaches a picker only as text.
-    pub(super) fn is_older_format(reason: &str) -> bool {
-        reason.contains("older format")
     }
 }

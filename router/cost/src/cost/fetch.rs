@@ -31,7 +31,7 @@ impl Candidate {
             + work_ahead * token_seconds
             + policy.transfer_seconds(tokens.into());
 
-        if fetching < computing && !policy.is_by_load_alone() {
+        if fetching < computing {
             self.fetched_tokens = tokens;
             self.fetch_seconds = fetching;
         } else {

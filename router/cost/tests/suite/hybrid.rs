@@ -151,17 +151,6 @@ fn attention_blocks_count_beside_a_p2p_source() {
 }
 
 #[test]
-fn attention_blocks_are_ignored_when_routing_by_load_alone() {
-    let policy = Policy {
-        prefix_weight: Some(0.0),
-        ..Policy::default()
-    };
-    let pool = [with_attention_blocks(&busy(5_000)), Candidate::default()];
-
-    assert_eq!(select(&policy, &REQUEST, &pool).unwrap().ranked, [1]);
-}
-
-#[test]
 fn reported_cost_includes_the_computing_of_attention_blocks() {
     let idle = Candidate::default();
     let (_, without_blocks) = selection(&[idle]).costs[0];

@@ -105,13 +105,11 @@ fn candidate() -> impl Strategy<Value = Candidate> {
 
 fn hostile_policy() -> impl Strategy<Value = Policy> {
     (
-        any::<bool>(),
         any_number(),
         (any::<u32>(), any_number()),
         (any::<[u32; 5]>(), any_number()),
     )
-        .prop_map(|(by_load_alone, near_tie, saturation, cost)| Policy {
-            prefix_weight: by_load_alone.then_some(0.0),
+        .prop_map(|(near_tie, saturation, cost)| Policy {
             near_tie,
             saturated_waiting: saturation.0,
             saturated_kv_usage: saturation.1,
@@ -370,10 +368,4 @@ fn selection_reason_names_the_deciding_factor() {
     assert_eq!(reason(&policy, &[idle, holder]), SelectionReason::Prefix);
     assert_eq!(reason(&policy, &[holder, holder]), SelectionReason::Load);
     assert_eq!(reason(&policy, &[idle, idle]), SelectionReason::Load);
-
-    let blind = Policy {
-        prefix_weight: Some(0.0),
-        ..policy
-    };
-    assert_eq!(reason(&blind, &[idle, holder]), SelectionReason::Load);
 }

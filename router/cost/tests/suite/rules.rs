@@ -243,16 +243,6 @@ fn longer_replies_spill_from_a_cached_prefix_sooner() {
 }
 
 #[test]
-fn zero_prefix_weight_ignores_cached_prefixes() {
-    let policy = Policy {
-        prefix_weight: Some(0.0),
-        ..Policy::default()
-    };
-    let pool = [with_prefix(&loaded(1, 0), 6_000, 0.9), loaded(0, 0)];
-    assert_eq!(first(&policy, 7_200, &pool), (1, SelectionReason::Load));
-}
-
-#[test]
 fn prefix_cached_everywhere_does_not_mask_a_longer_match() {
     // A long system text everywhere, and a conversation behind it at the first, which runs
     // as many requests as the other.

@@ -35,7 +35,6 @@ pub(super) struct OtherPickerQueues {
 #[derive(Default)]
 struct OtherPickerQueue {
     waiting: Vec<CompetingRequest>,
-    /// Pickers of 0.1.0 (Raft 6) send none.
     lengths: Vec<v1::FlowLength>,
     /// The engines of each request that is admitted and not in flight yet.
     admitted: Vec<EnginesHash>,
@@ -79,8 +78,6 @@ pub(super) struct OtherQueuesInPass {
     timestamps: HashMap<FlowId, u64>,
     /// The requests that their pickers are expected to admit.
     granted: Vec<CompetingRequest>,
-    /// Requests wait at a picker of 0.1.0 (Raft 5), which knows no tokens. All pickers must have one order.
-    is_by_timestamps_only: bool,
 }
 
 impl OtherPickerQueues {
@@ -146,7 +143,6 @@ impl OtherPickerQueues {
         for other in &pass.waiting {
             let timestamp = pass.timestamps.entry(other.flow).or_default();
             *timestamp = other.timestamp.max(*timestamp);
-            pass.is_by_timestamps_only |= other.tokens == 0;
         }
         pass
     }
@@ -208,11 +204,7 @@ impl OtherQueuesInPass {
         let timestamp_elsewhere = self.timestamps.get(&flow).copied().unwrap_or(0);
         AdmissionSortKey {
             priority: Reverse(flow.priority),
-            lead_tokens: if self.is_by_timestamps_only {
-                0
-            } else {
-                lead_tokens
-            },
+            lead_tokens,
             timestamp: request.timestamp.max(timestamp_elsewhere),
             tenant: flow.tenant,
             arrival: request.arrival,

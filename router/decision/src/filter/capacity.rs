@@ -201,7 +201,7 @@ impl CapacityCounter<'_> {
             // Nothing else can serve the request, and it need not wait to fail.
             return usize::MAX;
         };
-        let reported = mean.requests_until_saturated(self.limits);
+        let reported = mean.requests_until_saturated();
 
         let placement = Placement::whole(peer.candidate_id());
         let sent = self

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind, truncated};
-use router_cost::Policy;
 use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, PoolSnapshot};
 
 use super::rules;
@@ -12,7 +11,6 @@ use crate::{PickerSettings, REGIONS_HEADER, needs_prefill};
 
 pub(super) struct ClusterFilter {
     monitor: Arc<Engines>,
-    limits: Policy,
     /// Envoy falls back on any endpoint that it knows if it loses the chosen one.
     is_behind_envoy: bool,
     /// SGLang's decode engines depend on this pool's prefill engines.
@@ -37,7 +35,6 @@ impl ClusterFilter {
     pub(super) fn new(settings: &PickerSettings, monitor: Arc<Engines>) -> Self {
         Self {
             monitor,
-            limits: settings.policy,
             is_behind_envoy: settings.is_behind_envoy,
             chooses_prefill: settings.transfers_kv || settings.always_prefill,
         }
@@ -74,7 +71,7 @@ impl ClusterFilter {
         };
         let mut peers: Vec<_> = peers
             .into_iter()
-            .map(|peer| (peer, fitness_of_peer(peer, requirements, &self.limits)))
+            .map(|peer| (peer, fitness_of_peer(peer, requirements)))
             .collect();
         keep_best_addresses(&mut peers);
         let best = peers
@@ -103,7 +100,7 @@ impl ClusterFilter {
         requirements: &Requirements,
     ) -> bool {
         if engine.peer().is_some() {
-            return fitness_of_peer(engine, requirements, &self.limits) < ClusterFitness::Failing;
+            return fitness_of_peer(engine, requirements) < ClusterFitness::Failing;
         }
 
         let lacks_partner =
@@ -187,7 +184,7 @@ fn fitness_of_own(engines: &[&Arc<Engine>], model: &str) -> ClusterFitness {
     }
 }
 
-fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) -> ClusterFitness {
+fn fitness_of_peer(peer: &Engine, requirements: &Requirements) -> ClusterFitness {
     let model = &requirements.model;
     let names_model = requirements.purpose == Purpose::Inference && !model.is_empty();
 
@@ -210,7 +207,7 @@ fn fitness_of_peer(peer: &Engine, requirements: &Requirements, limits: &Policy) 
         _ if Path::to_peer(peer, model).is_some_and(|path| !path.is_usable()) => {
             ClusterFitness::Failing
         }
-        HealthTier::Healthy if names_model && !load.is_full(limits) => ClusterFitness::Serves,
+        HealthTier::Healthy if names_model && !load.is_full() => ClusterFitness::Serves,
         HealthTier::Healthy | HealthTier::Degraded => ClusterFitness::IfNeeded,
         HealthTier::LastResort | HealthTier::Excluded => ClusterFitness::Failing,
     }

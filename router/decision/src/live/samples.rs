@@ -21,17 +21,13 @@ pub(super) struct SamplesTopic {
     next_batch_at: Instant,
 }
 
-/// The time between two batches of samples.
-pub(super) fn pause_between_batches(settings: &PickerSettings) -> Duration {
-    (settings.scrape.interval / BATCHES_PER_INTERVAL).clamp(UPDATE_INTERVAL, PAUSE_MAX)
-}
-
 impl SamplesTopic {
     pub(super) fn new(keys: EnginesByHashKey, picker: u64, settings: &PickerSettings) -> Self {
+        let pause = settings.scrape.interval / BATCHES_PER_INTERVAL;
         Self {
             exchange: SampleExchange::new(keys, picker),
             // Updates go at their own times, so a batch may be a little early.
-            pause: pause_between_batches(settings) - UPDATE_INTERVAL / 2,
+            pause: pause.clamp(UPDATE_INTERVAL, PAUSE_MAX) - UPDATE_INTERVAL / 2,
             next_batch_at: Instant::now(),
         }
     }

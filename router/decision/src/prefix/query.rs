@@ -106,15 +106,14 @@ impl<'a, 's> Query<'a, 's> {
     /// only if that is not enough does a second query name all eligible engines.
     async fn score(&mut self, query: &mut ScorerRequest) -> Result<v1::ScoreResponse, ScoreError> {
         let deadline = self.deadline().ok_or(ScoreError::NoTime)?;
-        let older_scorers = &self.matcher.older_scorers;
 
         let mut partial_response = None;
-        if self.shortlist.is_partial() && !older_scorers.need_all_engines() {
+        if self.shortlist.is_partial() {
             query.request.best_holders = LONGEST_PREFIXES as u32;
             query.request.seed = rand::random();
 
             let mut response = self.send(query, deadline).await?;
-            if !older_scorers.have_answered(&response) && self.add_best_holders(&mut response) {
+            if self.add_best_holders(&mut response) {
                 return Ok(response);
             }
 

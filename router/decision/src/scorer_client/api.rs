@@ -70,15 +70,6 @@ pub trait ScorerApi: Send + Sync + 'static {
         Err(Failure::new(FailureKind::Unavailable, "it has no sample"))
     }
 
-    /// For scorers of 0.1.0 (Raft 4).
-    async fn share_readings(
-        &self,
-        _request: v1::ShareReadingsRequest,
-        _timeout: Duration,
-    ) -> Result<v1::ShareReadingsResponse, Failure> {
-        Ok(v1::ShareReadingsResponse::default())
-    }
-
     /// The scorer's end of the live view, if the scorer is in this process.
     fn hub(&self) -> Option<Arc<LiveViewHub>> {
         None
@@ -213,17 +204,6 @@ impl ScorerApi for GrpcScorer {
         let mut client =
             IndexClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = client.sample_keys(self.request(request, timeout)).await;
-        Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
-    }
-
-    async fn share_readings(
-        &self,
-        request: v1::ShareReadingsRequest,
-        timeout: Duration,
-    ) -> Result<v1::ShareReadingsResponse, Failure> {
-        let mut client =
-            RoutesClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let answer = client.share_readings(self.request(request, timeout)).await;
         Ok(answer.map_err(|status| self.failure(&status))?.into_inner())
     }
 

@@ -98,16 +98,6 @@ async fn request_for_another_region_has_only_the_peer_as_candidate() {
 }
 
 #[tokio::test]
-async fn older_scorer_is_queried_with_all_candidates() {
-    let (scorer, picker) =
-        picker(100, answer(vec![endpoint_score(&address(9), 0, 60)], None)).await;
-    for _ in 0..2 {
-        assert_eq!(picker.first(chat()).await, address(9));
-    }
-    assert_eq!(questions(&scorer), [(16, 16), (100, 0), (100, 0)]);
-}
-
-#[tokio::test]
 async fn cache_hits_in_other_pools_do_not_hide_those_in_this_pool() {
     let strangers = || (900..916).map(|number| endpoint_score(&address(number), 0, 60));
     let (scorer, picker) = picker(100, answer(strangers().collect(), Some(50))).await;

@@ -229,11 +229,4 @@ impl Routes for Service {
     ) -> Result<Response<v1::RouteReportResponse>, Status> {
         Err(Status::unimplemented("not asked for"))
     }
-
-    async fn share_readings(
-        &self,
-        _: Request<v1::ShareReadingsRequest>,
-    ) -> Result<Response<v1::ShareReadingsResponse>, Status> {
-        Err(Status::unimplemented("not asked for"))
-    }
 }

@@ -103,10 +103,9 @@ impl Gateway {
 
     async fn key_sample(&self, query: &str) -> Result<Response<Bytes>, Refused> {
         let after = parameter(query, "after").and_then(|after| after.parse().ok());
-        let is_dense = parameter(query, "dense").is_some_and(|dense| dense == "true");
 
         let _fetching = sample_permit(&self.samples.fetched)?;
-        let mut sample = match self.decide.sample_keys(after.unwrap_or(0), is_dense).await {
+        let mut sample = match self.decide.sample_keys(after.unwrap_or(0)).await {
             Ok(sample) => sample,
             Err(error) => return Err(Refused::new(RefusedKind::Unavailable, error.to_string())),
         };

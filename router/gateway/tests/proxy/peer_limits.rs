@@ -213,7 +213,7 @@ async fn unread_large_key_samples_count_against_the_limit_until_readers_leave() 
             unreachable!("only keys are asked for")
         }
 
-        async fn sample_keys(&self, after: u64, _: bool) -> Result<Bytes, ScoreError> {
+        async fn sample_keys(&self, after: u64) -> Result<Bytes, ScoreError> {
             Ok(if after == 0 {
                 self.0.clone()
             } else {

@@ -71,16 +71,14 @@ async fn reported_load_of_a_base_model_includes_queued_lora_requests() {
 #[tokio::test]
 async fn peer_saturation_is_judged_by_the_peers_own_thresholds() {
     let engine = TestEngine::start("", |asked| loaded(asked, 4, 2)).await;
-    for (its_limit, readers_limit, capacity) in [(1, 50, 0), (50, 1, 47)] {
+    for (its_limit, capacity) in [(1, 0), (50, 47)] {
         let mut picker = PickerSettings::default();
         picker.policy.saturated_waiting = its_limit;
-        let mut limits = picker.policy;
-        limits.saturated_waiting = readers_limit;
         let (_cluster, reader) = cluster_and_reader(&engine, picker).await;
 
         let load = heard(&reader, MeanLoad::has_metrics).await;
-        assert_eq!(load.requests_until_saturated(&limits), capacity);
-        assert_eq!(load.is_full(&limits), capacity == 0);
+        assert_eq!(load.requests_until_saturated(), capacity);
+        assert_eq!(load.is_full(), capacity == 0);
     }
 }
 
@@ -98,7 +96,7 @@ async fn tenant_at_its_limit_raises_a_clusters_cost_without_saturating_it() {
 
     let _open = keep_open(&cluster, "q", 61).await;
     let load = heard(&reader, |load| load.notes.deferred >= 60.0).await;
-    assert!(!load.is_full(&reader.decider.settings().policy));
+    assert!(!load.is_full());
     assert!(reader.gateway.chat().await.contains("waiting 8"));
 }
 
@@ -114,9 +112,9 @@ async fn held_new_conversations_saturate_only_their_model_and_spare_later_turns(
     pickers.backlogs.entry("q".to_owned()).or_default().held = 30;
     let models = site.gateway.engines.cluster_load(&pickers).models;
 
-    assert!(models["q"].is_full(&pickers.limits));
-    assert!(!models["other"].is_full(&pickers.limits));
-    assert_eq!(models["q"].requests_until_saturated(&pickers.limits), 6);
+    assert!(models["q"].is_full());
+    assert!(!models["other"].is_full());
+    assert_eq!(models["q"].requests_until_saturated(), 6);
 }
 
 #[tokio::test]

@@ -66,9 +66,11 @@ pub(crate) async fn broken(mut asked: ReceivedRequest) {
 
 /// Answers as a peer's gateway would, with one engine of model `far` at this load.
 pub(crate) async fn mock_peer(mut asked: ReceivedRequest, waiting: u32) {
-    let load = format!(r#"{{"ranks":1,"waiting":{waiting}}}"#);
+    let load =
+        serde_json::json!({"ranks": 1, "waiting": waiting, "notes": {"saturated": waiting > 5}});
+    let load = serde_json::json!({"models_hash": 1, "saturated_waiting": 5, "all": load, "models": {"far": load}});
     let body = match asked.head.split([' ', '?']).nth(1).unwrap_or_default() {
-        "/kvatlas/load" => format!(r#"{{"models_hash":1,"all":{load},"models":{{"far":{load}}}}}"#),
+        "/kvatlas/load" => load.to_string(),
         "/v1/models" => r#"{"data":[{"id":"far"}]}"#.to_owned(),
         _ => format!("waiting {waiting}\n{}", asked.head),
     };

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::take;
 
 use common_engine::EngineKind;
-use router_cost::{EngineCapacity, Load, Policy};
+use router_cost::{EngineCapacity, Load};
 use serde::{Deserialize, Serialize};
 
 use crate::Engine;
@@ -21,9 +21,8 @@ pub struct ClusterLoad {
     pub(crate) gateway: Option<u64>,
     /// Changes with the list of models, which is long and so is read only then.
     pub models_hash: u64,
-    /// The cluster's own limit. Release 0.1.0 (Raft 4) leaves it out, and has no [`ExtraLoadSignals`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) saturated_waiting: Option<u32>,
+    /// The cluster's own limit.
+    pub(super) saturated_waiting: u32,
     pub all: MeanLoad,
     /// By the name of a base model.
     pub models: BTreeMap<String, MeanLoad>,
@@ -35,7 +34,7 @@ pub struct ClusterLoad {
     pub(super) short_notes: BTreeMap<usize, ExtraLoadSignals>,
 }
 
-/// The first fields of a [`MeanLoad`], as a JSON array. Release 0.1.0 (Raft 4) refuses any other length.
+/// The first fields of a [`MeanLoad`], as a JSON array. Readers refuse any other length.
 type ShortLoad = (u32, f32, f32, f32, u32, u32);
 
 /// The mean load of the data-parallel ranks that take requests.
@@ -56,7 +55,7 @@ pub struct MeanLoad {
     pub notes: ExtraLoadSignals,
     /// The reader's copy of [`ClusterLoad::saturated_waiting`].
     #[serde(skip)]
-    pub(super) saturated_waiting: Option<u32>,
+    pub(super) saturated_waiting: u32,
 }
 
 /// What a cluster says about a load beside its means. A cluster with room and metrics says none of it.
@@ -94,30 +93,22 @@ impl MeanLoad {
         self.ranks > self.notes.unknown_ranks
     }
 
-    /// Whether a new request had better go elsewhere. `limits` are for a peer that reports none.
+    /// Whether a new request had better go elsewhere.
     #[must_use]
-    pub fn is_full(&self, limits: &Policy) -> bool {
-        self.is_saturated(limits) || self.notes.holds_new_contexts
+    pub fn is_full(&self) -> bool {
+        self.notes.saturated || self.notes.holds_new_contexts
     }
 
     /// For all ranks together. Deferred requests take none of it, because only the peer knows whether a
     /// request would join them.
     #[must_use]
-    pub fn requests_until_saturated(&self, limits: &Policy) -> usize {
-        if self.is_saturated(limits) {
+    pub fn requests_until_saturated(&self) -> usize {
+        if self.notes.saturated {
             return 0;
         }
 
-        let waiting_max = self.saturated_waiting.unwrap_or(limits.saturated_waiting);
-        let per_rank = waiting_max as f32 + 1.0 - self.waiting;
+        let per_rank = self.saturated_waiting as f32 + 1.0 - self.waiting;
         (per_rank * self.ranks.max(1) as f32) as usize
-    }
-
-    fn is_saturated(&self, limits: &Policy) -> bool {
-        match self.saturated_waiting {
-            Some(_) => self.notes.saturated,
-            None => limits.is_saturated(&self.load()),
-        }
     }
 
     fn to_short(self) -> ShortLoad {
@@ -141,7 +132,7 @@ impl MeanLoad {
             reply_tokens,
             kv_tokens,
             notes,
-            saturated_waiting: None,
+            saturated_waiting: 0,
         }
     }
 
@@ -251,20 +242,20 @@ impl ClusterLoad {
 mod tests {
     use super::*;
 
-    /// The strict parts of the type in 0.1.0 (Raft 4).
+    /// The strict parts of the type in 0.6.0.
     #[derive(Deserialize)]
     struct ReleasedLoad {
         #[serde(default)]
         short: Vec<(u32, f32, f32, f32, u32, u32)>,
     }
 
-    const RELEASED: &str = r#"{"region":null,"models_hash":1,"all":{"ranks":2,"waiting":6.0},
+    const RELEASED: &str = r#"{"region":null,"models_hash":1,"saturated_waiting":1,
+        "all":{"ranks":2,"waiting":6.0},
         "models":{"a":{"ranks":1,"waiting":3.0},"b":{"ranks":1,"waiting":9.0}}}"#;
 
     #[test]
     fn load_notes_round_trip_in_both_forms_and_stay_backward_compatible() {
         let mut long: ClusterLoad = serde_json::from_str(RELEASED).unwrap();
-        long.saturated_waiting = Some(1);
         long.models.get_mut("b").unwrap().notes = ExtraLoadSignals {
             deferred: 1.5,
             saturated: true,
@@ -285,20 +276,6 @@ mod tests {
             read.take_names_of(&long);
             assert_eq!(read, long);
         }
-    }
-
-    #[test]
-    fn older_gateways_load_is_judged_by_the_readers_limits() {
-        let short = r#"{"region":null,"models_hash":1,"all":{"ranks":2,"waiting":6.0},"models":{},
-            "short":[[1,3.0,0.0,0.0,0,0],[1,9.0,0.0,0.0,0,0]]}"#;
-        let long = serde_json::from_str(RELEASED).unwrap();
-        let mut read: ClusterLoad = serde_json::from_str(short).unwrap();
-        read.take_names_of(&long);
-        assert_eq!(read, long);
-
-        let limits = Policy::default();
-        assert_eq!(read.models["a"].requests_until_saturated(&limits), 3);
-        assert!(read.models["b"].is_full(&limits) && read.models["b"].has_metrics());
     }
 
     #[test]

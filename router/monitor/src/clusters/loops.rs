@@ -136,7 +136,7 @@ impl Engine {
     pub(crate) fn note_chain(&self, status: StatusCode, headers: &HeaderMap) {
         let value = headers.get(GATEWAYS_HEADER);
 
-        // A proxy's error lacks the header, and so does that of a gateway of 0.1.0 (Raft 6).
+        // A proxy's error lacks the header.
         if value.is_some() || status.is_success() {
             self.is_gateway.store(value.is_some(), Relaxed);
         }

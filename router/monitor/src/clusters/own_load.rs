@@ -82,7 +82,7 @@ impl Engines {
             region: self.region().map(str::to_owned),
             gateway: Some(self.shared.id),
             models_hash: hasher.finish(),
-            saturated_waiting: Some(pickers.limits.saturated_waiting),
+            saturated_waiting: pickers.limits.saturated_waiting,
             all: all.mean(pickers),
             models: by_model.into_iter().map(mean).collect(),
             ..ClusterLoad::default()

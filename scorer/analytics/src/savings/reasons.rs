@@ -300,7 +300,7 @@ impl CacheMissReason {
                 cause: CacheMissCategory::Unexplained,
                 name: "not_compared",
                 detail: Some("in prompts that were not compared"),
-                remedy: "These requests were routed by load alone, or by an older picker.",
+                remedy: "These requests were routed by load alone.",
             },
             Self::NoEvents => &ReasonText {
                 cause: CacheMissCategory::Unexplained,

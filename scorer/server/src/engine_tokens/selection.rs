@@ -54,11 +54,6 @@ impl EngineSelection<'_> {
     }
 
     fn of_pools(&self, base: &BaseModel) -> Result<Vec<Arc<TokenizeClient>>, TokenizeError> {
-        let is_of_picker = self.query.text_keys.is_some();
-        if is_of_picker && self.engines.older_pickers.exist() {
-            return Err(TokenizeError::OlderPickers);
-        }
-
         let candidates = rotated(&self.query.candidates, self.rotation);
         let engines_of = |candidate: &Candidate| base.engines_at(candidate.address());
         if !self.knows_one_cluster() {

@@ -65,8 +65,6 @@ pub enum TokenizeError {
          candidates; name some, or set access.clients or epp.operator_networks at the scorer"
     )]
     Untrusted,
-    #[error("a gateway or endpoint picker of an older release uses this scorer; upgrade it")]
-    OlderPickers,
     #[error("it is {0}; vLLM can tokenize requests for KVAtlas since 0.18")]
     TooOld(Engine),
     #[error("its response has no token ids")]

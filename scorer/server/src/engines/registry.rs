@@ -25,7 +25,6 @@ use super::replaced_adapters::{OldAdapterBlocks, ReplacedAdapters};
 use super::served::ServedModels;
 use super::template::ChatTemplateFingerprint;
 use super::unreported::PublishersWithUnreportedBlocks;
-use crate::compat::OlderPickerSeenFlag;
 use crate::models::{ModelCatalog, ModelSettings, Models};
 use crate::peers::PeerSamples;
 use crate::settings::EngineSettings;
@@ -50,7 +49,6 @@ pub struct Engines {
     adapters: RwLock<KnownAdapters>,
     replaced_adapters: RwLock<Arc<ReplacedAdapters>>,
     pub(crate) publisher_clients: PublisherClients,
-    pub(crate) older_pickers: OlderPickerSeenFlag,
     pub(crate) agreement: TokenizationAgreement,
     pub(crate) comparisons: TokenComparisonSampler,
 }
@@ -72,7 +70,6 @@ impl Engines {
                 replicas.clone(),
             ),
             peers: Arc::default(),
-            older_pickers: OlderPickerSeenFlag::default(),
             agreement: TokenizationAgreement::default(),
             comparisons: TokenComparisonSampler::new(settings.compared),
             settings,
@@ -435,11 +432,6 @@ impl Engines {
             let all = earlier.with(&replaced, &IndexReadView::of(&self.replicas));
             *self.replaced_adapters.write() = Arc::new(all);
         }
-    }
-
-    /// Says whether any picker's candidates may be outside a request's regions.
-    pub fn set_older_pickers(&self, exist: bool) {
-        self.older_pickers.set(exist);
     }
 }
 

@@ -16,9 +16,6 @@ use tokio::time::sleep;
 use super::registry::Engines;
 use probing::{TICK, probe_engines};
 
-/// Operators filter log lines by this name.
-const LOG_TARGET: &str = "scorer_server::engine_watch";
-
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
 
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,7 +59,6 @@ async fn log_missing_tokenizers(engines: &Engines) {
         for model in missing.difference(&logged) {
             let name = shell_word(model);
             tracing::warn!(
-                target: LOG_TARGET,
                 model,
                 reason = engines
                     .models

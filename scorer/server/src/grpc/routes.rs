@@ -1,12 +1,10 @@
 //! `kvatlas.v1.Routes`.
 
-use std::time::Instant;
-
 use common_server::access::Caller;
 use proto_api::v1::routes_server::Routes as RoutesRpc;
 use proto_api::v1::{
     RecordRouteRequest, RecordRouteResponse, RemoveEndpointRequest, RemoveEndpointResponse,
-    RouteReportRequest, RouteReportResponse, ShareReadingsRequest, ShareReadingsResponse,
+    RouteReportRequest, RouteReportResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -50,18 +48,5 @@ impl RoutesRpc for GrpcService {
         let caller = Caller::of(request.extensions());
         let taken = self.reports.take(&caller, request.into_inner());
         Ok(Response::new(taken.await?))
-    }
-
-    async fn share_readings(
-        &self,
-        request: Request<ShareReadingsRequest>,
-    ) -> Result<Response<ShareReadingsResponse>, Status> {
-        self.scorer
-            .hub()
-            .note_older_picker(request.get_ref().picker);
-
-        let relay = self.scorer.readings();
-        let answer = relay.exchange(request.into_inner(), Instant::now());
-        Ok(Response::new(answer))
     }
 }

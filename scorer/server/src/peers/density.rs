@@ -3,42 +3,38 @@
 
 use proto_model::BlockKey;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SampleDensity {
-    /// 0 for [`Self::SPARSE`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SampleDensity {
     pub(super) tokens_per_key: u32,
 }
 
+/// The highest density. It misses less than 2% of the prefixes of 1,000 tokens.
+impl Default for SampleDensity {
+    fn default() -> Self {
+        Self {
+            tokens_per_key: 256,
+        }
+    }
+}
+
 impl SampleDensity {
-    /// One key in 64, whatever the block size. Version 0.3.0 knows no other density.
-    pub const SPARSE: Self = Self { tokens_per_key: 0 };
-
-    /// Misses less than 2% of the prefixes of 1,000 tokens.
-    pub const DENSE: Self = Self {
-        tokens_per_key: 256,
-    };
-
     pub(super) fn filter(self, block_size: u32) -> KeyFilter {
-        let one_in = if self == Self::SPARSE {
-            64
-        } else {
-            (self.tokens_per_key / block_size.max(1)).max(1)
-        };
+        let one_in = (self.tokens_per_key / block_size.max(1)).max(1);
         KeyFilter {
             zero_bits: one_in.ilog2(),
         }
     }
 
-    /// Half the keys. `None` for a density that is fixed.
+    /// Half the keys.
     pub(super) fn thinner(self) -> Option<Self> {
         let tokens_per_key = self.tokens_per_key.checked_mul(2)?;
-        (self != Self::SPARSE).then_some(Self { tokens_per_key })
+        Some(Self { tokens_per_key })
     }
 
     /// Undoes [`Self::thinner`].
     pub(super) fn denser(self) -> Option<Self> {
         let tokens_per_key = self.tokens_per_key / 2;
-        (tokens_per_key >= Self::DENSE.tokens_per_key).then_some(Self { tokens_per_key })
+        (tokens_per_key >= Self::default().tokens_per_key).then_some(Self { tokens_per_key })
     }
 }
 
@@ -61,15 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dense_sample_has_a_key_in_256_tokens_and_sparse_sample_one_in_64_blocks() {
-        let one_in = |density: SampleDensity, block_size| {
-            let filter = density.filter(block_size);
+    fn sample_has_a_key_in_256_tokens() {
+        let one_in = |block_size| {
+            let filter = SampleDensity::default().filter(block_size);
             (1..1024).find(|key| filter.sampled(BlockKey(*key)).is_some())
         };
 
-        for (block_size, dense) in [(1, 256), (16, 16), (48, 4), (64, 4), (256, 1), (528, 1)] {
-            assert_eq!(one_in(SampleDensity::DENSE, block_size), Some(dense));
-            assert_eq!(one_in(SampleDensity::SPARSE, block_size), Some(64));
+        for (block_size, blocks) in [(1, 256), (16, 16), (48, 4), (64, 4), (256, 1), (528, 1)] {
+            assert_eq!(one_in(block_size), Some(blocks));
         }
     }
 }

@@ -379,7 +379,11 @@ mod tests {
     #[test]
     fn key_sample_changes_reproduce_the_sampled_confirmed_keys_of_heard_engines() {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut sample = empty(SampleDensity::SPARSE);
+        // One block in 64 is sampled.
+        let density = SampleDensity {
+            tokens_per_key: 1_024,
+        };
+        let mut sample = empty(density);
         let (mut held, mut read, mut after) = (BTreeSet::new(), BTreeSet::new(), 0);
         let mut unheard = BTreeSet::new();
         // Holder 0 has routes. The others are the last three that began.
@@ -441,7 +445,7 @@ mod tests {
             }
         }
 
-        assert!(!read.is_empty() && empty(SampleDensity::SPARSE).since(after).whole);
+        assert!(!read.is_empty() && empty(density).since(after).whole);
         for holder in sample.begin_copy(0) {
             sample.end(holder);
         }
@@ -449,19 +453,13 @@ mod tests {
     }
 
     #[test]
-    fn sparse_sample_of_a_large_cluster_needs_under_200_kbit_per_second() {
-        let bits = bits_of_turnover(SampleDensity::SPARSE, 175_000);
-        assert!((160_000..190_000).contains(&bits), "{bits}");
-    }
-
-    #[test]
-    fn dense_sample_of_the_reference_cluster_needs_under_1500_kbit_per_second() {
-        let bits = bits_of_turnover(SampleDensity::DENSE, 350_000);
+    fn sample_of_the_reference_cluster_needs_under_1500_kbit_per_second() {
+        let bits = bits_of_turnover(350_000);
         assert!((1_300_000..1_500_000).contains(&bits), "{bits}");
     }
 
     /// The size of the changes after so many blocks were stored, and as many evicted.
-    fn bits_of_turnover(density: SampleDensity, blocks: usize) -> usize {
+    fn bits_of_turnover(blocks: usize) -> usize {
         let mut random = SmallRng::seed_from_u64(1);
         let mut keys = || Vec::from_iter((0..blocks).map(|_| BlockKey(random.random())));
         let (old, new, holder, medium) = (keys(), keys(), Holder(1), Medium::Gpu);
@@ -471,7 +469,7 @@ mod tests {
             keys,
         };
 
-        let mut sample = empty(density);
+        let mut sample = empty(SampleDensity::default());
         apply(
             &mut sample,
             &[began(holder, Source::Confirmed), stored(old.clone())],

@@ -22,9 +22,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::density::SampleDensity;
 use super::key_sample::LocalKeySample;
 
-/// Operators filter log lines by this name.
-const LOG_TARGET: &str = "scorer_server::key_sample";
-
 /// The sample is dropped if nobody has asked for this long.
 const IDLE_TTL: Duration = Duration::from_secs(10 * 60);
 
@@ -44,8 +41,6 @@ type ReadFacts = Arc<dyn Fn() -> SilentAndDepartedEngines + Send + Sync>;
 #[derive(Debug)]
 pub struct KeySampler {
     replicas: Replicas,
-    /// Among the replicas' observers, and in the log.
-    name: &'static str,
     sample: Arc<Mutex<LocalKeySample>>,
     asked: Notify,
 }
@@ -59,16 +54,12 @@ struct StoreSampleUpdater {
 }
 
 impl KeySampler {
-    /// Beyond `keys_max`, a dense sample is thinned, and a sparse one leaves keys out.
-    pub fn new(replicas: Replicas, density: SampleDensity, keys_max: usize) -> Self {
-        let sample = LocalKeySample::new(density, keys_max, replicas.iter().count());
+    /// Beyond `keys_max`, the sample is thinned.
+    pub fn new(replicas: Replicas, keys_max: usize) -> Self {
+        let stores = replicas.iter().count();
+        let sample = LocalKeySample::new(SampleDensity::default(), keys_max, stores);
         Self {
             replicas,
-            name: if density == SampleDensity::SPARSE {
-                "sparse"
-            } else {
-                "dense"
-            },
             sample: Arc::new(Mutex::new(sample)),
             asked: Notify::new(),
         }
@@ -80,7 +71,6 @@ impl KeySampler {
 
         let sample = self.sample.lock();
         if !sample.is_complete() {
-            // No changes, so that a reader of 0.2.0 keeps its copy too.
             return v1::KeySample {
                 position: after,
                 incomplete: true,
@@ -101,8 +91,6 @@ impl KeySampler {
             self.asked.notified().await;
             let density = self.sample.lock().density();
             tracing::info!(
-                target: LOG_TARGET,
-                sample = self.name,
                 tokens_per_key = density.tokens_per_key,
                 "a peer cluster asks for block keys: collecting a sample"
             );
@@ -120,7 +108,7 @@ impl KeySampler {
             };
 
             for replica in self.replicas.iter() {
-                replica.content().set_observer(self.name, None);
+                replica.content().set_observer(None);
             }
             self.sample.lock().reset(next_density);
         }
@@ -138,7 +126,7 @@ impl KeySampler {
             };
 
             part.forget().await;
-            content.set_observer(self.name, Some(Box::new(part.clone())));
+            content.set_observer(Some(Box::new(part.clone())));
             self.sample
                 .lock()
                 .add_publishers(store, &content.directory());

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use hashbrown::HashSet;
 use parking_lot::{RwLock, RwLockWriteGuard};
 use proto_api::v1;
 use proto_model::{BlockKey, KeySpace};
@@ -58,22 +57,11 @@ struct SampleCopy {
     spaces: BTreeMap<String, Vec<Arc<KeySpace>>>,
     /// The keys of `spaces` that each further name stands for.
     stored_names: BTreeMap<String, Vec<String>>,
-    /// The keys of `spaces` whose names the peer tells.
-    named_models: HashSet<String>,
     read_at: Option<Instant>,
     /// From `read_at` until the next read is due.
     pause: Duration,
     /// When the large answers so far would have arrived at [`LINK_BYTES_PER_SECOND`].
     link_free_at: Option<Instant>,
-}
-
-/// The model of a query, as peers are searched for it.
-#[derive(Default)]
-pub(crate) struct QueriedModelNames<'a> {
-    /// The queried name, and its aliases.
-    pub(crate) names: Vec<&'a str>,
-    /// The stored name here. It counts at peers that do not tell its names, such as those of 0.2.0.
-    pub(crate) stored_here: Option<&'a str>,
 }
 
 impl SampleCopy {
@@ -102,10 +90,8 @@ impl SampleCopy {
 
     fn set_names(&mut self, models: &[v1::ModelNames]) {
         self.stored_names.clear();
-        self.named_models.clear();
 
         for names in models.iter().take(SPACES_MAX) {
-            self.named_models.insert(names.model.clone());
             for other in &names.other_names {
                 let stored = self.stored_names.entry(other.clone()).or_default();
                 stored.push(names.model.clone());
@@ -120,19 +106,8 @@ impl SampleCopy {
     }
 
     /// A space may come twice.
-    fn spaces_of<'a>(
-        &'a self,
-        wanted: &'a QueriedModelNames<'a>,
-    ) -> impl Iterator<Item = &'a Arc<KeySpace>> {
-        let guessed = wanted
-            .stored_here
-            .filter(|stored| !self.named_models.contains(*stored));
-
-        let stored = wanted
-            .names
-            .iter()
-            .flat_map(|name| self.stored_names_of(name))
-            .chain(guessed);
+    fn spaces_of<'a>(&'a self, names: &'a [&'a str]) -> impl Iterator<Item = &'a Arc<KeySpace>> {
+        let stored = names.iter().flat_map(|name| self.stored_names_of(name));
         stored.filter_map(|name| self.spaces.get(name)).flatten()
     }
 }
@@ -218,7 +193,7 @@ impl PeerSample {
         self.copy.read().is_unheard
     }
 
-    pub(crate) fn status(&self, names: &QueriedModelNames<'_>) -> v1::PeerStanding {
+    pub(crate) fn status(&self, names: &[&str]) -> v1::PeerStanding {
         let is_lost = self.is_lost();
         let copy = self.copy.read();
         let state = match copy.read_at {
@@ -238,7 +213,7 @@ impl PeerSample {
     }
 
     pub(crate) fn stats(&self) -> v1::PeerStats {
-        let status = self.status(&QueriedModelNames::default());
+        let status = self.status(&[]);
         let copy = self.copy.read();
         v1::PeerStats {
             cluster: status.cluster,
@@ -255,7 +230,7 @@ impl PeerSample {
 
     pub(crate) fn spaces(
         &self,
-        names: &QueriedModelNames<'_>,
+        names: &[&str],
         fits: impl Fn(&KeySpace) -> bool,
     ) -> Vec<Arc<KeySpace>> {
         self.copy
@@ -328,12 +303,8 @@ impl PeerSamples {
     }
 
     pub(crate) fn know_model(&self, model: &str) -> bool {
-        let wanted = QueriedModelNames {
-            names: vec![model],
-            stored_here: None,
-        };
         let peers = self.0.load();
-        peers.iter().any(|peer| peer.status(&wanted).has_model)
+        peers.iter().any(|peer| peer.status(&[model]).has_model)
     }
 
     /// Whether both names reach the same blocks at any peer.

@@ -11,7 +11,7 @@ use super::answer::ScoredEndpoint;
 use super::keys::{BlockKeyScheme, PromptKeySource, plans};
 use crate::error::ScoreError;
 use crate::models::PreparedPrompt;
-use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples, QueriedModelNames};
+use crate::peers::{CURRENT_AGE_MAX, MatchBounds, PeerSample, PeerSamples};
 use crate::resolve::ResolvedModelNames;
 use crate::view::Warnings;
 
@@ -52,13 +52,10 @@ impl PeerLookup {
             .iter()
             .filter(|model| model.name == target.queried)
             .flat_map(|model| &model.aliases);
-        let names = QueriedModelNames {
-            names: aliases
-                .chain([&target.queried])
-                .map(String::as_str)
-                .collect(),
-            stored_here: Some(&target.stored),
-        };
+        let names: Vec<_> = aliases
+            .chain([&target.queried])
+            .map(String::as_str)
+            .collect();
 
         lookup.statuses = lookup
             .peers

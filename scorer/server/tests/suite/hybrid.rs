@@ -72,7 +72,7 @@ async fn attention_blocks_without_a_state_are_listed_after_all_hits() {
     let weighted = rows().map(EndpointScore::weighted_tokens);
     assert_eq!(Vec::from_iter(weighted), [29, 4, 36, 22]);
 
-    // Pickers up to 0.4.0 take these two for the hit.
+    // These two describe the hit, without the attention-only tokens.
     let hits = rows().map(|row| (row.matched_blocks, row.score > 0.0));
     let expected = [(1, true), (1, true), (0, false), (0, false)];
     assert_eq!(Vec::from_iter(hits), expected);

@@ -16,7 +16,7 @@ use proto_model::{
     Source, SpaceAnnounced, Timestamp, Trust,
 };
 use scorer_server::{
-    KeySampler, ModelsSettings, Replica, SampleDensity, ScorerSettings, SilentAndDepartedEngines,
+    KeySampler, ModelsSettings, Replica, ScorerSettings, SilentAndDepartedEngines,
 };
 
 use crate::common::{World, publisher, space};
@@ -44,10 +44,10 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        Self::with(SampleDensity::SPARSE, usize::MAX)
+        Self::with(usize::MAX)
     }
 
-    fn with(density: SampleDensity, keys_max: usize) -> Self {
+    fn with(keys_max: usize) -> Self {
         let world = World::unfollowed(ModelsSettings::default(), ScorerSettings::default());
         let (items, receiver) = channel(16);
         let watch = Arc::new(OneWatch(Mutex::new(Some(receiver))));
@@ -56,7 +56,7 @@ impl Cluster {
         tokio::spawn(replica.follow(watch, world.stop.clone()));
 
         let replicas = scorer.scoring().replicas().clone();
-        let sampler = Arc::new(KeySampler::new(replicas, density, keys_max));
+        let sampler = Arc::new(KeySampler::new(replicas, keys_max));
         let running = Arc::clone(&sampler);
         let facts = || SilentAndDepartedEngines {
             silent: [Arc::new(publisher(&format!("10.0.0.{SILENT}"), 0))].into(),
@@ -286,12 +286,12 @@ async fn key_sample_is_incomplete_until_it_has_all_keys_and_drops_a_model_that_h
 }
 
 #[tokio::test]
-async fn incomplete_key_sample_changes_nothing_at_a_reader_of_0_2_0() {
+async fn incomplete_key_sample_changes_nothing_at_its_reader() {
     let world = World::new().await;
 
     let request = SampleKeysRequest {
         after: 7,
-        dense: false,
+        dense: true,
     };
     let sample = world.scorer.sample_keys(request).unwrap();
 
@@ -384,7 +384,7 @@ async fn dense_sample_follows_the_block_size_of_each_engine_and_tier() {
     ];
 
     for (copied, followed) in [(deltas.clone(), Vec::new()), (Vec::new(), deltas)] {
-        let mut cluster = Cluster::with(SampleDensity::DENSE, usize::MAX);
+        let mut cluster = Cluster::new();
         cluster.snapshot(copied).await;
         cluster.sample_until(|sample| !sample.incomplete).await;
         cluster.apply(followed).await;
@@ -401,7 +401,7 @@ async fn dense_sample_follows_the_block_size_of_each_engine_and_tier() {
 
 #[tokio::test(start_paused = true)]
 async fn dense_sample_is_thinned_by_halves_beyond_its_limit_until_it_fits_again() {
-    let mut cluster = Cluster::with(SampleDensity::DENSE, 30);
+    let mut cluster = Cluster::with(30);
     let first = vec![
         began(1, Source::Confirmed),
         announced(1, "m"),
@@ -466,37 +466,35 @@ fn heard(holder: u32, second: u64) -> Delta {
 
 #[tokio::test(start_paused = true)]
 async fn key_sample_leaves_an_engine_out_while_its_lease_has_lapsed() {
-    for density in [SampleDensity::SPARSE, SampleDensity::DENSE] {
-        let mut cluster = Cluster::with(density, usize::MAX);
-        cluster.snapshot(Vec::new()).await;
-        for (holder, names) in [(1, 1..6), (2, 4..9)] {
-            let engine = vec![
-                began(holder, Source::Confirmed),
-                stored(holder, Medium::Gpu, names),
-                status(holder, 0),
-                heard(holder, 1),
-            ];
-            cluster.apply(engine).await;
-        }
-        cluster.expect_keys(1..9).await;
-
-        for second in 2..15 {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            cluster.apply(vec![heard(1, second)]).await;
-        }
-        cluster.expect_keys(1..6).await;
-        let expected = PeerEngines {
-            total: 2,
-            unheard: 1,
-            learning: 0,
-        };
-        assert_eq!(cluster.sampler.read(0).engines, Some(expected));
-
-        cluster
-            .apply(vec![removed(2, Medium::Gpu, 8..9), heard(2, 15)])
-            .await;
-        cluster.expect_keys(1..8).await;
+    let mut cluster = Cluster::new();
+    cluster.snapshot(Vec::new()).await;
+    for (holder, names) in [(1, 1..6), (2, 4..9)] {
+        let engine = vec![
+            began(holder, Source::Confirmed),
+            stored(holder, Medium::Gpu, names),
+            status(holder, 0),
+            heard(holder, 1),
+        ];
+        cluster.apply(engine).await;
     }
+    cluster.expect_keys(1..9).await;
+
+    for second in 2..15 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.apply(vec![heard(1, second)]).await;
+    }
+    cluster.expect_keys(1..6).await;
+    let expected = PeerEngines {
+        total: 2,
+        unheard: 1,
+        learning: 0,
+    };
+    assert_eq!(cluster.sampler.read(0).engines, Some(expected));
+
+    cluster
+        .apply(vec![removed(2, Medium::Gpu, 8..9), heard(2, 15)])
+        .await;
+    cluster.expect_keys(1..8).await;
 }
 
 #[tokio::test(start_paused = true)]

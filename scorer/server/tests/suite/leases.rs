@@ -147,7 +147,7 @@ async fn publisher_needs_no_lease_beside_a_full_one_or_only_that_of_older_ingest
         ..renewal(1, 1, &[])
     };
 
-    for lease in [full, renewal(IngestorId::OLDER.0, 1, &[])] {
+    for lease in [full, renewal(IngestorId::STORE_API.0, 1, &[])] {
         let world = World::new().await;
         world.append(Command::RenewLease(lease)).await;
         fill(&world).await;
@@ -236,7 +236,7 @@ async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_
             .collect::<Vec<_>>()
     };
     let heard = renewal(1, 1, &[(0, true), (1, true)]);
-    let of_older_ingestors = renewal(IngestorId::OLDER.0, 1, &[(2, true)]);
+    let of_older_ingestors = renewal(IngestorId::STORE_API.0, 1, &[(2, true)]);
     world.append(Command::RenewLease(of_older_ingestors)).await;
     world.append(Command::RenewLease(heard)).await;
     fill(&world).await;

@@ -354,7 +354,7 @@ struct RefusesOnce {
 impl IndexWriter for RefusesOnce {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         if !self.has_refused.swap(true, Ordering::Relaxed) {
-            return Err(AppendError::older_format());
+            return Err(AppendError::awaiting_rules());
         }
         self.store.append(batch).await
     }

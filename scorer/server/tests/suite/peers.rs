@@ -35,11 +35,14 @@ async fn cluster_with_prompt(model: &str, block_size: u32) -> World {
 
 /// The sample of a cluster that holds the prompt.
 async fn sample_of(model: &str, block_size: u32) -> KeySample {
-    whole_sample(&cluster_with_prompt(model, block_size).await, true).await
+    whole_sample(&cluster_with_prompt(model, block_size).await).await
 }
 
-async fn whole_sample(world: &World, dense: bool) -> KeySample {
-    let request = SampleKeysRequest { after: 0, dense };
+async fn whole_sample(world: &World) -> KeySample {
+    let request = SampleKeysRequest {
+        after: 0,
+        dense: true,
+    };
     let read = || world.scorer.sample_keys(request).unwrap();
     let complete = async {
         while read().incomplete {
@@ -259,7 +262,7 @@ async fn peer_is_named_for_95_percent_of_chats_with_1000_own_tokens_and_for_no_u
         far.publish(&publisher("10.0.0.1", 0), &space, blocks.collect())
             .await;
         let near = cluster_with_prompt("m", block_size).await;
-        set_peers(&near, &[whole_sample(&far, true).await]);
+        set_peers(&near, &[whole_sample(&far).await]);
 
         let mut named = Vec::new();
         for number in 0..120 {
@@ -285,26 +288,6 @@ fn set_peers(world: &World, samples: &[KeySample]) {
     for (copy, sample) in peers.all().iter().zip(samples) {
         copy.apply(sample);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn peer_of_0_3_0_is_matched_by_its_sparse_sample_beside_a_dense_one() {
-    let mut sparse = whole_sample(&cluster_with_prompt("m", 16).await, false).await;
-    sparse.engines = None;
-    assert_eq!(sparse.tokens_per_key, 0);
-    let world = World::new().await;
-    set_peers(&world, &[sparse, sample_of("m", 16).await]);
-
-    let answer = world.score_tokens("m", prompt()).await;
-
-    assert_eq!(holders(&answer), "p0 p1");
-    assert!(
-        answer
-            .peers
-            .iter()
-            .all(|scored| scored.reusable_tokens > 6_000)
-    );
-    assert_eq!(answer.peer_states[0].state(), PeerState::Live);
 }
 
 #[tokio::test(start_paused = true)]

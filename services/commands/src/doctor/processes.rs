@@ -11,7 +11,6 @@ use services_overview::{
 };
 
 use crate::cli::{ConnectionArgs, DoctorArgs};
-use crate::compat;
 
 /// Adds the findings of the processes of `--process`.
 pub(super) async fn add_named(args: &DoctorArgs, found: &mut Vec<Finding>) {
@@ -29,7 +28,7 @@ pub(super) async fn add_ingestors(args: &DoctorArgs, evidence: &mut ClusterDiagn
     }
 }
 
-/// Adds all that the process of `--http` has, route by route.
+/// Adds all that the process at the HTTP address has, route by route. `--server` alone needs that.
 pub(super) async fn add_asked(args: &DoctorArgs, evidence: &mut ClusterDiagnosticSnapshot) {
     let url = args.ask.http_url();
     if !add_findings(&args.ask, &url, &mut evidence.of_processes).await {
@@ -99,9 +98,6 @@ async fn fetch_findings(ask: &ConnectionArgs, url: &str) -> Result<Vec<Finding>>
     }
 
     let (status, text) = ask.get(&format!("{url}/v1/process")).await?;
-    if compat::lacks_process_report(status) {
-        return Ok(found);
-    }
     ensure!(status == 200, "{status}: {}", text.trim());
 
     let report: ProcessReport = serde_json::from_str(&text).context("/v1/process")?;

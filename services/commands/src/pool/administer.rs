@@ -10,7 +10,6 @@ use router_monitor::EngineAdminCallResult;
 use serde_json::Value;
 
 use crate::cli::{ConnectionArgs, EngineAction};
-use crate::compat;
 use crate::table::{Table, escaped};
 
 /// The time that the process may take beyond the timeouts of its engines, mainly to ask for their tiers.
@@ -50,17 +49,8 @@ pub(super) async fn run(ask: &ConnectionArgs, action: EngineAction) -> Result<Ex
         Action::LoadWeights { .. } | Action::LoadAdapter { .. } => answer.context(UNFINISHED)?,
         _ => answer?,
     };
-    // A scorer of 0.1.0 (Raft 5) takes the request for a drain that lacks its endpoint.
-    let is_older_scorer = status == 422 && text.contains("`endpoint`");
-    if is_older_scorer || (status == 404 && !text.contains("engine")) {
+    if status == 404 && !text.contains("engine") {
         bail!("{url}: no pool there; ask a gateway, a picker, or a standalone with endpoints");
-    }
-    if compat::lacks_offloaded_reset(status, &text) {
-        bail!(
-            "{url}: this process is of version 0.5.0 or older and does not know --offloaded, so nothing \
-             was reset. Upgrade it, or for vLLM run `kvatlas pool post \
-             '/reset_prefix_cache?reset_external=true'`"
-        );
     }
     if status == 409 {
         bail!("{}", escaped(text.trim()));

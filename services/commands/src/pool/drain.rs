@@ -19,10 +19,6 @@ impl PoolClient<'_> {
         wait: bool,
     ) -> Result<PoolAnswer> {
         let mut answer = self.begin_drain(endpoint, this_picker).await?;
-        if answer.drain.is_none() && !this_picker {
-            let problem = compat::DRAINS_ONLY_ITSELF.to_owned();
-            answer.pool.problems.push(problem);
-        }
         if wait {
             check_reaches_all(&answer)?;
             answer = self.wait_until_unneeded(endpoint, answer).await?;
@@ -35,22 +31,15 @@ impl PoolClient<'_> {
     }
 
     async fn begin_drain(&self, endpoint: &str, this_picker: bool) -> Result<DrainAnswer> {
-        if this_picker {
-            let url = format!("{}/drain", self.url);
-            let body = serde_json::json!({ "endpoint": endpoint, "this_picker": true });
-            let (status, text) = self.ask.http("POST", &url, Some(body.to_string())).await?;
-            if !compat::lacks_this_picker(status) {
-                return Ok(serde_json::from_str(&self.parse(status, text)?.json)?);
-            }
-        }
-        Ok(serde_json::from_str(
-            &self.change("drain", endpoint).await?.json,
-        )?)
+        let url = format!("{}/drain", self.url);
+        let body = serde_json::json!({ "endpoint": endpoint, "this_picker": this_picker });
+        let (status, text) = self.ask.http("POST", &url, Some(body.to_string())).await?;
+        Ok(serde_json::from_str(&self.parse(status, text)?.json)?)
     }
 
     /// Polls until no picker has requests at the `drained` endpoints or names them as P2P sources.
     async fn wait_until_unneeded(&self, id: &str, drained: DrainAnswer) -> Result<DrainAnswer> {
-        let is_shared = drained.drain.as_ref().map(|drain| drain.is_shared);
+        let is_shared = drained.drain.is_shared;
         let selected = drained.pool.endpoints.clone();
         check_drained(&selected)?;
 
@@ -73,7 +62,7 @@ impl PoolClient<'_> {
             check_drained(&pool.endpoints)?;
 
             // Only the first answer says why a drain is not shared.
-            if is_shared != Some(true) {
+            if !is_shared {
                 pool.problems = before.problems;
             }
         }
@@ -93,9 +82,8 @@ impl PoolClient<'_> {
 
 /// Scripts stop the engine when `--wait` succeeds, so it fails if other pickers are known to go on.
 fn check_reaches_all(answer: &DrainAnswer) -> Result<()> {
-    if let Some(drain) = &answer.drain
-        && !drain.unreached.is_empty()
-    {
+    let drain = &answer.drain;
+    if !drain.unreached.is_empty() {
         bail!(
             "{}. Other pickers go on using the engine ({}), so do not stop it. Remove the cause \
              and repeat the command, or run it with --this-picker at each picker",
@@ -119,10 +107,7 @@ fn check_drained(endpoints: &[EndpointListing]) -> Result<()> {
 /// What the command waits for; `None` if the engine can be stopped.
 fn awaited(answer: &DrainAnswer) -> Option<String> {
     let endpoints = &answer.pool.endpoints;
-    let pickers = answer
-        .drain
-        .as_ref()
-        .map_or(&[][..], |drain| &drain.awaited);
+    let pickers = &answer.drain.awaited;
 
     let mut text = if endpoints.iter().any(|endpoint| endpoint.is_p2p_source) {
         "waiting until its requests have ended, and its conversations have moved or \

@@ -53,7 +53,6 @@ impl SettingsConsumer {
                 "store.addresses",
                 "store.backend",
                 "store.blocks",
-                "store.keep_format",
                 "store.redis",
                 "store.tls",
             ],

@@ -25,7 +25,6 @@ pub fn state_settings(source: &StoreSource) -> StateSettings {
     let mut state = StateSettings {
         ring_bytes_max: history_bytes_max(),
         has_default_blocks: source.blocks.is_none(),
-        keep_format: source.keep_format,
         ..StateSettings::default()
     };
     if let Some(blocks) = source.blocks {

@@ -64,7 +64,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
     );
 
     let page = overview::routes(config, process, &overview);
-    let routes = ingestor.routes().merge(indexer_ingest::claims_route());
+    let routes = ingestor.routes();
     process.serve_http(config, http, routes.merge(page));
     if config.epp.is_used() {
         let following = pool_engines::follow_pool(

@@ -51,10 +51,6 @@ impl Picker {
         envoy_streams: Option<&StreamStats>,
         process: &Process,
     ) -> Result<Self> {
-        if let Some(note) = section.policy.without_effect() {
-            tracing::warn!("{note}");
-        }
-
         scorers.count_into(Arc::clone(&process.counter) as _);
         let scorers = Arc::new(scorers);
 

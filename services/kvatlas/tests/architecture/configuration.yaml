@@ -33,7 +33,6 @@ ingest:
     ranks: 1
   replay_port: null
   require_source_address: false
-  older_readers: false
   topic_prefix: ''
   forget_after: 15m
   medium_lifetimes:
@@ -50,7 +49,6 @@ ingest:
   replay_timeout: 5s
   http: :7501
   peers: []
-  peer_name: null
 store:
   backend: embedded
   addresses: []
@@ -75,7 +73,6 @@ store:
   copy_from: null
   history: 64MiB
   blocks: null
-  keep_format: false
   node_id: null
   listen: :7400
   advertise: null
@@ -137,7 +134,6 @@ scorer:
       key: null
       ca: null
     blocks: null
-    keep_format: false
   peers:
   - name: a
     urls:
@@ -226,13 +222,6 @@ epp:
     near_tie: 0.001
     saturated_waiting: 5
     saturated_kv_usage: 0.8
-    prefix_weight: null
-    queue_weight: null
-    running_weight: null
-    kv_weight: null
-    saved_factor: null
-    slack_tokens: null
-    running_tokens: null
   engine_kind: null
   scrape:
     interval: 200ms

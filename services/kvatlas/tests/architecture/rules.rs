@@ -145,7 +145,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "rpc",
             "replay",
             "cluster",
-            "compat",
             "proposals",
             "watch",
             "leadership",
@@ -176,7 +175,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "connection",
             "master",
             "link",
-            "compat",
             "leases",
             "epoch",
             "budget",
@@ -200,7 +198,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
             "metrics",
             "decode",
             "settings",
-            "compat",
             "findings",
             "zmtp",
             "translate",
@@ -249,7 +246,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "scorer/server/src",
         modules: &[
-            "compat",
             "runtime",
             "settings",
             "query_totals",
@@ -473,7 +469,6 @@ pub(crate) const MODULE_ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         folder: "services/overview/src",
         modules: &[
-            "compat",
             "onsets",
             "names",
             "trust",

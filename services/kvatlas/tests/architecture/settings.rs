@@ -2,7 +2,6 @@
 //!
 //! A row's text is the first paragraph of the field's doc comment. Its default is what
 //! `kvatlas config print` shows, unless that paragraph ends with `Default: ….` or `Required.`
-//! Settings whose paragraph is `Has no effect.` share one line instead of having a row each.
 
 use std::fmt::Write;
 use std::fs;
@@ -17,8 +16,6 @@ use crate::workspace::root;
 const PAGE: &str = "docs/reference/configuration.md";
 const TABLE_HEAD: &str = "| Setting | Default | Description |\n|---|---|---|\n";
 const GENERAL_HEADING: &str = "\n## General settings\n";
-const IGNORED_ROW_END: &str = "| Has no effect |\n";
-const IGNORED_LEAD_IN: &str = "but are ignored: ";
 
 /// The least that gives every list an element and every optional section a value.
 const COMPLETE: [&str; 6] = [
@@ -157,17 +154,6 @@ fn with_tables(page: &str, rows: &[&str]) -> String {
     written
 }
 
-/// Replaces the line that names the settings without effect.
-fn with_ignored(page: &str, rows: &[&str]) -> String {
-    let (before, rest) = page.split_once(IGNORED_LEAD_IN).unwrap();
-    let (_, after) = rest.split_once('\n').unwrap();
-    let keys: Vec<&str> = rows
-        .iter()
-        .filter_map(|row| row.split(' ').nth(1))
-        .collect();
-    format!("{before}{IGNORED_LEAD_IN}{}.\n{after}", keys.join(", "))
-}
-
 #[test]
 fn settings_reference_matches_the_config_types() {
     let mut sources = rust_files(&root());
@@ -178,13 +164,10 @@ fn settings_reference_matches_the_config_types() {
     let mut all = String::new();
     let fields = fields_of("Config", &sources).unwrap();
     rows("", &fields, &values, &sources, &mut all);
-    let (ignored, effective): (Vec<&str>, Vec<&str>) = all
-        .split_inclusive('\n')
-        .partition(|row| row.ends_with(IGNORED_ROW_END));
+    let rows: Vec<_> = all.split_inclusive('\n').collect();
 
     let page = fs::read_to_string(root().join(PAGE)).unwrap();
-    let page = with_tables(&page, &effective);
-    assert_golden(PAGE, &with_ignored(&page, &ignored));
+    assert_golden(PAGE, &with_tables(&page, &rows));
 }
 
 /// Keys, their order and their defaults are released.

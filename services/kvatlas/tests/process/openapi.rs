@@ -177,13 +177,12 @@ fn http_api_conforms_to_the_openapi_spec() {
     assert_eq!(served, described.cloned().collect());
 }
 
-/// The paths that the sources give to `Router::route`. What only processes of older releases ask
-/// each other is not part of the API.
+/// The paths that the sources give to `Router::route`.
 fn routes_in(path: &Path, found: &mut BTreeSet<String>) {
     if let Ok(entries) = fs::read_dir(path) {
         return entries.for_each(|entry| routes_in(&entry.expect("an entry").path(), found));
     }
-    if !path.ends_with("tests.rs") && !path.ends_with("ingest/src/compat.rs") {
+    if !path.ends_with("tests.rs") {
         let text = fs::read_to_string(path).unwrap_or_default();
         let calls = text.split(".route(").skip(1);
         let paths = calls.filter_map(|call| call.trim_start().strip_prefix('"')?.split('"').next());

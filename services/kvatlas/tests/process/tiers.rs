@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use loadtest_scripted_engine::TestEngine;
 use loadtest_testbed::Role;
 use loadtest_testbed::blocking::{RunningKvatlas, post, wait_for};
 use serde_json::{Value, json};
@@ -130,20 +129,4 @@ fn load_weights_is_refused_for_the_storage_tier_of_a_remote_scorer() {
     let said = text(&refused.stderr);
     assert!(said.contains("a storage tier"), "{said}");
     assert_eq!(deployment.compute(10), 64);
-}
-
-#[test]
-fn offloaded_reset_fails_clearly_at_a_process_that_does_not_know_it() {
-    let older = TestEngine::on_thread("", |mut asked| async move {
-        let refusal = "Failed to deserialize the JSON body into the target type: unknown variant \
-            `reset_offloaded`, expected one of `load_adapter`, `unload_adapter`, `pause`";
-        asked.answer(422, "", refusal).await;
-    });
-
-    let http = format!("http://{}", older.address);
-    let output = run(&["pool", "reset", "--offloaded", "--http", &http]);
-
-    let said = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(2));
-    assert!(said.contains("nothing was reset"), "{said}");
 }

@@ -418,8 +418,8 @@ mod tests {
     }
 
     #[test]
-    fn readings_of_an_older_picker_count_and_check_no_silence() {
-        let older = r#"{"prefill_rate":1,"engines":[{"a":"10.0.0.1:80","m":"q","h":true,"c":[3,0,90,50]}]}"#;
+    fn readings_without_cache_counters_check_no_silence() {
+        let plain = r#"{"prefill_rate":1,"engines":[{"a":"10.0.0.1:80","m":"q","h":true,"c":[3,0,90,50]}]}"#;
         let of_caches = |text: &str| {
             let readings: ScrapedCounters = serde_json::from_str(text).unwrap();
             Vec::from_iter(readings.of_caches().map(|reading| reading.counters))
@@ -430,9 +430,9 @@ mod tests {
             hit_tokens: 16,
         };
 
-        assert!(of_caches(older).is_empty());
+        assert!(of_caches(plain).is_empty());
         assert_eq!(
-            of_caches(&older.replace("50]", r#"50],"k":{"p":2,"h":16,"r":1,"b":16}"#)),
+            of_caches(&plain.replace("50]", r#"50],"k":{"p":2,"h":16,"r":1,"b":16}"#)),
             [expected]
         );
     }

@@ -27,7 +27,7 @@ use super::adapters;
 /// The section of a process's status. It is a list of [`EngineGroup`].
 const SECTION: &str = "engines";
 
-/// Says that the process names no candidate outside a request's regions. Release 0.1.0 (Raft 5) lacks it.
+/// Without this section, a scorer of 0.6.0 asks no engine of a pool to tokenize a picker's prompts.
 const KEEPS_REGIONS: &str = "keeps_regions";
 
 /// How often a scorer looks for changes, and the shortest pause between two lists of a picker.
@@ -207,7 +207,6 @@ impl EngineListReceiver {
     fn update(&self) {
         let engines = self.scorer.engines();
         let processes = recent_processes(self.scorer.hub());
-        engines.set_older_pickers(processes.iter().any(is_older_picker));
 
         let (trusted, others): (Vec<_>, Vec<_>) = processes
             .iter()
@@ -242,10 +241,6 @@ impl EngineListReceiver {
 /// that get the engines' key and other callers' prompts.
 fn is_trusted(process: &KnownProcess, operators: &[IpNet]) -> bool {
     process.caller.right().is_some() || check_operator(&process.caller, operators).is_ok()
-}
-
-fn is_older_picker(process: &KnownProcess) -> bool {
-    process.status.contains_key(SECTION) && !process.status.contains_key(KEEPS_REGIONS)
 }
 
 /// The present ones first, in the same order at every scorer.

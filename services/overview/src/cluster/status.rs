@@ -16,9 +16,6 @@ use scorer_server::QueryTotals;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Operators' log filters select this module by the program's name.
-const LOG_TARGET: &str = "kvatlas::cluster::status";
-
 const PROCESS: &str = "process";
 pub(super) const POOLS: &str = "pools";
 const LOADS: &str = "loads";
@@ -243,7 +240,7 @@ impl SectionReader<'_> {
 
         let section = serde_json::from_slice(content);
         if let Err(error) = &section {
-            tracing::debug!(target: LOG_TARGET, name, %error, "a status has an unreadable section");
+            tracing::debug!(name, %error, "a status has an unreadable section");
         }
         section.ok()
     }

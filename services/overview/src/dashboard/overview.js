@@ -23,7 +23,7 @@ import { enginesOf } from './trouble.js';
  * @typedef {{waiting_at_pickers: number, longest_wait_seconds: number, waiting_in_engines: number, running: number}} UnderWay
  * @typedef {{name: string, now: Figures, total: Figures}} Model
  * @typedef {{cluster: string, state: string, models: string[], caveat?: string, age_ms: number, keys: number, best_matches: number}} Peer
- * @typedef {{findings: Finding[], merged_findings?: Finding[], engines: Member[], has_pool: boolean, missing_engines?: number, peers: Member[], stores: Member[][],
+ * @typedef {{findings: Finding[], merged_findings: Finding[], engines: Member[], has_pool: boolean, missing_engines?: number, peers: Member[], stores: Member[][],
  *   index: {cluster?: string, state: string, blocks: number, peers?: Peer[], history?: import('./index.js').IndexSeries} | null, hint?: string | null, awaits_candidates?: boolean,
  *   processes: Process[], under_way: UnderWay | null, saturated: {model: string, pool: string}[], own_part_only: string | null,
  *   source: string, range: string, now: Figures, total: Figures, steps: Figures[], age_seconds: number, models: Model[],

@@ -123,8 +123,7 @@ export function showTrouble(overview) {
   showScope(overview);
   showLearning(overview);
   showHint(overview);
-  // A scorer of 0.4.0 does not merge its findings.
-  const { merged_findings: findings = overview.findings, now, peers } = overview;
+  const { merged_findings: findings, now, peers } = overview;
   const { up, all } = enginesOf(overview);
   const drained = overview.engines.length - all;
   const peersAway = peers.filter((peer) => toneOf(peer.state) !== 'good').map((peer) => `${peer.name} is ${peer.state}`);

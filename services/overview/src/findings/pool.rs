@@ -3,8 +3,6 @@
 use common_server::finding::{Finding, FindingKind, Level, some_names};
 use router_admin::{EndpointListing, ListedPeer, PoolListing};
 
-use crate::compat;
-
 /// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
 pub(super) fn diagnose(pool: &PoolListing) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -166,10 +164,7 @@ fn diagnose_engine(endpoint: &EndpointListing) -> Option<Finding> {
     }
 
     // An engine of a kind without metrics is not expected to have a load.
-    let path = match &endpoint.kind.traits().metrics {
-        Some(metrics) => metrics.path,
-        None => compat::metrics_path(endpoint)?,
-    };
+    let path = endpoint.kind.traits().metrics.as_ref()?.path;
     let seen = format!("no load from {url}{path} at {}", endpoint.address);
     let (seen, fix) = match &endpoint.no_load {
         Some(cause) => (format!("{seen}: {}", cause.seen), cause.advice.as_str()),

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::ScorerLinkState;
-use common_server::finding::{Finding, FindingKind, Level, Part, some_names, text_of_first};
+use common_server::finding::{Finding, FindingKind, Level, some_names, text_of_first};
 
 use crate::cluster::{ClusterProcess, ProcessState, Processes};
 use crate::onsets::Onsets;
@@ -36,12 +36,10 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
         let name = process.identity().name.as_str();
         let may_be_cut_off = is_node_outside_majority(process, processes);
         for finding in &process.status.process.findings {
-            // A node that is itself cut off misses all others. One of 0.5.0 says so without a kind.
+            // A node that is itself cut off misses all others.
             let misses_members = matches!(
                 finding.kind,
-                FindingKind::StoreNodeAbsent
-                    | FindingKind::StoreNoMajority
-                    | FindingKind::Unknown(Part::Store)
+                FindingKind::StoreNodeAbsent | FindingKind::StoreNoMajority
             );
             if misses_members && may_be_cut_off {
                 continue;
@@ -65,15 +63,10 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
         }
     }
 
-    let with_names = shared.into_iter().map(|(alike, names)| {
-        // A process of an older release names no kind.
-        let with_kind = alike.iter().find(|finding| finding.kind.name().is_some());
-        Finding {
-            kind: with_kind.unwrap_or(&alike[0]).kind,
-            subject: format!("{} ({})", alike[0].subject, some_names(&names)),
-            seen: text_of_first(&alike, |finding| &finding.seen),
-            ..alike[0].clone()
-        }
+    let with_names = shared.into_iter().map(|(alike, names)| Finding {
+        subject: format!("{} ({})", alike[0].subject, some_names(&names)),
+        seen: text_of_first(&alike, |finding| &finding.seen),
+        ..alike[0].clone()
     });
     let all = processes.all().iter();
     let vanished = all.filter(|process| process.state == ProcessState::Vanished);
@@ -86,7 +79,7 @@ pub(crate) fn of_processes(processes: &Processes, is_index_empty: bool) -> Vec<F
 /// Where scorers or store nodes report to each other, ingestors are expected to report too. Without one
 /// the index stops changing, and the store cannot tell that from idle engines.
 fn lacks_ingestor(processes: &Processes, is_index_empty: bool) -> Option<Finding> {
-    // An ingestor of an older release, or one without `epp.scorers`, fills the index and never reports.
+    // An ingestor without `epp.scorers` fills the index and never reports.
     let has_reported = |process: &ClusterProcess| process.status.publishers.is_some();
     if !is_index_empty && !processes.all().iter().any(has_reported) {
         return None;
@@ -219,7 +212,7 @@ fn why_unreached<'a>(
         reason = match state {
             ScorerLinkState::Failed(reason) => reason,
             ScorerLinkState::Joining => "it does not answer",
-            ScorerLinkState::Joined | ScorerLinkState::Duplicate | ScorerLinkState::Older => {
+            ScorerLinkState::Joined | ScorerLinkState::Duplicate => {
                 return None;
             }
         };
@@ -425,35 +418,10 @@ mod tests {
     }
 
     #[test]
-    fn finding_of_0_5_0_is_merged_with_an_equal_one_and_gets_its_kind() {
-        let new = lost_majority("no leader");
-        let old = Finding {
-            kind: FindingKind::Unknown(new.kind.part()),
-            ..new.clone()
-        };
-        let processes = Processes::new(vec![
-            node("a", LifecyclePhase::NotReady, vec![old]),
-            node("b", LifecyclePhase::NotReady, vec![new]),
-        ]);
-
-        let [found] = of_processes(&processes, false).try_into().unwrap();
-
-        assert_eq!(
-            found.id(),
-            (FindingKind::StoreNoMajority, "majority (a, b)")
-        );
-    }
-
-    #[test]
     fn lost_majority_at_a_cut_off_node_is_no_finding_while_another_node_is_ready() {
         let beside = |phase| {
             let findings = vec![
                 lost_majority("timed out"),
-                Finding {
-                    kind: FindingKind::Unknown(Part::Store),
-                    subject: "of 0.5.0".to_owned(),
-                    ..lost_majority("timed out")
-                },
                 Finding {
                     kind: FindingKind::StoreSlowDisk,
                     subject: "disk".to_owned(),
@@ -467,7 +435,7 @@ mod tests {
         assert_eq!(beside(LifecyclePhase::Ready), ["disk (a)"]);
         assert_eq!(
             beside(LifecyclePhase::NotReady),
-            ["majority (a)", "of 0.5.0 (a)", "disk (a)"]
+            ["majority (a)", "disk (a)"]
         );
     }
 

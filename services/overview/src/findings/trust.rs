@@ -19,9 +19,8 @@ const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, su
     the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \
     modelServers.replayPort)";
 
-const SWITCH_FORMAT: &str = "KVAtlas is not learning this cache. Probably the store's format has not \
-    switched, or else the scorer is of an older release. Upgrade all processes, and \
-    run them without store.keep_format";
+const SWITCH_FORMAT: &str = "the store has older data, and learning begins once its format has switched. \
+    If this lasts, run `kvatlas store status`";
 
 pub(super) fn diagnose(
     heard: &[&EndpointInfo],
@@ -45,7 +44,6 @@ fn lack_of_trust(
 ) -> Option<Finding> {
     let reason = endpoint.trust_reason();
     let (kind, expected, fix) = match reason {
-        // Older scorers give no reason, and list only the trust of the events.
         TrustReason::LostEvents | TrustReason::Unspecified => {
             return incomplete_events(endpoint, subject, context);
         }

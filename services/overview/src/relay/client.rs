@@ -40,8 +40,6 @@ pub(crate) enum RelayFailure {
     NotConfigured,
     #[error("no name in epp.scorers has an address")]
     NoAddress,
-    #[error("the scorers are of an older release, and answer only at their own ports")]
-    Older,
     #[error("no scorer has answered within {ANSWER_TIMEOUT:?}")]
     Late,
     #[error("no scorer answers ({0})")]
@@ -59,7 +57,6 @@ impl RelayFailure {
         let reason = format!("{scorer}: {seen}");
 
         match status.code() {
-            Code::Unimplemented => Self::Older,
             Code::PermissionDenied | Code::Unauthenticated => Self::Refused(reason),
             _ => Self::Failed(reason),
         }
@@ -225,20 +222,12 @@ async fn ask_one_by_one(
         let link = links.iter().find(|(linked, _)| *linked == name);
         link.map(|(_, state)| state)
     };
-    scorers.retain(|scorer| state_of(scorer) != Some(&ScorerLinkState::Older));
     scorers.sort_by_cached_key(|scorer| {
         let started_at_ms = member.scorer_started_at_ms(&scorer.address.to_string());
         ScorerPreference::of(state_of(scorer), started_at_ms)
     });
 
-    let mut reason = if links
-        .iter()
-        .any(|(_, state)| *state == ScorerLinkState::Older)
-    {
-        RelayFailure::Older
-    } else {
-        RelayFailure::NoAddress
-    };
+    let mut reason = RelayFailure::NoAddress;
     let mut untried = scorers.into_iter();
     let mut calls = FuturesUnordered::new();
 

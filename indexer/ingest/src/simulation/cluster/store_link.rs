@@ -69,11 +69,7 @@ impl IndexWriter for StoreLink {
                 late.lock().note_arrival(&batch, delay.is_some());
             }
 
-            let answer = if store.watched.has_rules_for(&batch) {
-                store.apply(&batch)
-            } else {
-                Err(AppendError::older_format())
-            };
+            let answer = store.apply(&batch);
             network.carry(Machine::Store, ingestor).await;
             answer
         });

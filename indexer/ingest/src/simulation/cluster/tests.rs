@@ -4,7 +4,7 @@ mod late_batches;
 
 use std::time::Duration;
 
-use proto_model::{Command, Medium, Rules};
+use proto_model::{Command, Medium};
 
 use super::checks::has_recovered;
 use super::server::EngineServer;
@@ -60,8 +60,8 @@ fn draw(random: &mut Random) -> Step {
 
 impl Cluster {
     /// Some ingestors run and have divided the engines, which hold blocks and are idle now.
-    async fn settled(seed: u64, rules: Rules, ingestors: usize) -> Self {
-        let mut cluster = Self::new(seed, rules).await;
+    async fn settled(seed: u64, ingestors: usize) -> Self {
+        let mut cluster = Self::new(seed).await;
         cluster.settle(ingestors).await;
         cluster
     }
@@ -141,7 +141,7 @@ fn run(seed: u64) -> Result<String, String> {
     let runtime = runtime.enable_time().start_paused(true).build();
 
     runtime.expect("a runtime").block_on(async {
-        let mut cluster = Cluster::new(seed, Rules::NEWEST).await;
+        let mut cluster = Cluster::new(seed).await;
         if seed % 2 == 1 {
             for engine in 0..KEPT.len() {
                 cluster.fill(engine, WARM_MESSAGES).await;
@@ -216,18 +216,6 @@ fn many_seeds_keep_the_invariants() {
     assert_eq!(failed, 0);
 }
 
-/// A store of an older format shows that the check can fail.
-#[tokio::test(start_paused = true)]
-async fn dead_ingestor_leaves_stale_scores_without_leases() {
-    let mut cluster = Cluster::settled(1, Rules::SECOND, 1).await;
-    assert!(cluster.is_right(WHOLE_REPLAY));
-
-    cluster.take(Step::KillIngestor(0)).await;
-    cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
-    let result = cluster.run_for(seconds(15)).await;
-    assert_eq!(result, Err(Violation::UntrueScore(WHOLE_REPLAY)));
-}
-
 /// The faults that end the hearing of an engine by one ingestor.
 fn ends_of_hearing(engine: usize, ingestor: usize) -> [Step; 8] {
     let (near, far) = (Machine::Ingestor(ingestor), Machine::Engine(engine));
@@ -246,7 +234,7 @@ fn ends_of_hearing(engine: usize, ingestor: usize) -> [Step; 8] {
 #[tokio::test(start_paused = true)]
 async fn idle_engine_is_exact_only_while_an_ingestor_follows_it() {
     for fault in ends_of_hearing(WHOLE_REPLAY, 0) {
-        let mut cluster = Cluster::settled(2, Rules::NEWEST, 1).await;
+        let mut cluster = Cluster::settled(2, 1).await;
         cluster.wait(60).await;
         assert!((0..KEPT.len()).all(|engine| cluster.is_right(engine)));
 
@@ -264,7 +252,7 @@ async fn idle_engine_is_exact_only_while_an_ingestor_follows_it() {
 #[tokio::test(start_paused = true)]
 async fn ingestor_failover_works_for_every_kind_of_fault() {
     for kind in 0..ends_of_hearing(0, 0).len() {
-        let mut cluster = Cluster::settled(3, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(3, 2).await;
         let [owner] = cluster.ingestors_of(WHOLE_REPLAY)[..] else {
             panic!("the engine is not left to one ingestor");
         };
@@ -283,7 +271,7 @@ async fn ingestor_failover_works_for_every_kind_of_fault() {
 
 #[tokio::test(start_paused = true)]
 async fn ingestor_back_from_partition_keeps_index_correct() {
-    let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+    let mut cluster = Cluster::settled(4, 2).await;
     let owner = Machine::Ingestor(cluster.ingestors_of(SHORT_REPLAY)[0]);
     cluster.take(Step::Separate(owner, Machine::Store)).await;
     cluster.fill(SHORT_REPLAY, 1).await;
@@ -305,7 +293,7 @@ async fn ingestor_back_from_partition_keeps_index_correct() {
 #[tokio::test(start_paused = true)]
 async fn restart_that_a_scrape_shows_late_leaves_the_current_incarnation() {
     for engine in [WHOLE_REPLAY, SHORT_REPLAY, NO_REPLAY] {
-        let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(4, 2).await;
         let late = cluster.ingestors_of(engine)[0];
         let stored = |cluster: &Cluster| {
             let known = cluster.observer.known(&publisher(engine));
@@ -344,7 +332,7 @@ async fn restart_that_a_scrape_shows_late_leaves_the_current_incarnation() {
 #[tokio::test(start_paused = true)]
 async fn restart_that_a_scrape_shows_ends_the_blocks_of_an_idle_engine() {
     for engine in [WHOLE_REPLAY, SHORT_REPLAY, NO_REPLAY] {
-        let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(4, 2).await;
 
         cluster.take(Step::StopEngine(engine)).await;
         cluster.wait(3).await;
@@ -359,7 +347,7 @@ async fn restart_that_a_scrape_shows_ends_the_blocks_of_an_idle_engine() {
 async fn ingestor_back_from_partition_does_not_expire_an_idle_engine_that_another_took_over() {
     let engine = WHOLE_REPLAY;
     for partition_seconds in [FORGET_AFTER.as_secs(), 8] {
-        let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(4, 2).await;
         let ingestor = cluster.ingestors_of(engine)[0];
         let (other, server) = (Machine::Ingestor(1 - ingestor), Machine::Engine(engine));
 
@@ -387,7 +375,7 @@ async fn ingestor_back_from_partition_does_not_expire_an_idle_engine_that_anothe
 #[tokio::test(start_paused = true)]
 async fn backlog_of_an_earlier_connection_does_not_make_an_idle_engine_live() {
     let (engine, ingestor) = (NO_REPLAY, 0);
-    let mut cluster = Cluster::new(11, Rules::NEWEST).await;
+    let mut cluster = Cluster::new(11).await;
     cluster.fill(engine, 3).await;
     cluster
         .take(Step::Separate(Machine::Ingestor(ingestor), Machine::Store))
@@ -417,7 +405,7 @@ async fn ingestor_back_from_partition_leases_an_expired_engine_as_unheard_until_
     let is_listed = |cluster: &Cluster| cluster.scorer.known(&publisher(engine)).cursor.is_some();
 
     for seed in 0..8 {
-        let mut cluster = Cluster::settled(seed, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(seed, 2).await;
         let owner = cluster.ingestors_of(engine)[0];
         let (owner, other) = (Machine::Ingestor(owner), Machine::Ingestor(1 - owner));
         cluster
@@ -446,7 +434,7 @@ async fn ingestor_back_from_partition_leases_an_expired_engine_as_unheard_until_
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
-    let mut cluster = Cluster::settled(8, Rules::NEWEST, 2).await;
+    let mut cluster = Cluster::settled(8, 2).await;
     let owner = Machine::Ingestor(cluster.ingestors_of(WHOLE_REPLAY)[0]);
     cluster.take(Step::Separate(owner, Machine::Store)).await;
     cluster.fill(WHOLE_REPLAY, 80).await;
@@ -469,7 +457,7 @@ async fn messages_that_waited_in_a_queue_stay_out_of_the_next_incarnation() {
 #[tokio::test(start_paused = true)]
 async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() {
     for (is_busy, stop_seconds) in [(false, 6), (true, 6), (false, 0), (true, 0)] {
-        let mut cluster = Cluster::settled(5, Rules::NEWEST, 2).await;
+        let mut cluster = Cluster::settled(5, 2).await;
         cluster.is_busy.fill(is_busy);
         for ingestor in [0, 1, 0, 1] {
             cluster.take(Step::StopIngestor(ingestor)).await;
@@ -492,7 +480,7 @@ async fn ingestors_that_restart_in_turn_keep_an_engine_without_a_replay_exact() 
 
 #[tokio::test(start_paused = true)]
 async fn silent_engine_with_replay_is_reconnected() {
-    let mut cluster = Cluster::settled(9, Rules::NEWEST, 1).await;
+    let mut cluster = Cluster::settled(9, 1).await;
     let before = cluster.engines[WHOLE_REPLAY].subscriptions();
     let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(WHOLE_REPLAY));
     cluster.take(silence).await;
@@ -506,7 +494,7 @@ async fn silent_engine_with_replay_is_reconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn short_partition_loses_no_events_if_replay_is_blocked() {
-    let mut cluster = Cluster::new(10, Rules::NEWEST).await;
+    let mut cluster = Cluster::new(10).await;
     cluster.engines[WHOLE_REPLAY].block_replay();
     cluster.take(Step::StartIngestor(0)).await;
     cluster.wait(30).await;
@@ -526,7 +514,7 @@ async fn short_partition_loses_no_events_if_replay_is_blocked() {
 
 #[tokio::test(start_paused = true)]
 async fn short_partition_loses_no_events_without_replay() {
-    let mut cluster = Cluster::settled(6, Rules::NEWEST, 1).await;
+    let mut cluster = Cluster::settled(6, 1).await;
     let silence = Step::Separate(Machine::Ingestor(0), Machine::Engine(NO_REPLAY));
     cluster.take(silence).await;
     cluster.fill(NO_REPLAY, 10).await;
@@ -540,7 +528,7 @@ async fn short_partition_loses_no_events_without_replay() {
 
 #[tokio::test(start_paused = true)]
 async fn engine_that_dies_with_its_ingestor_is_expired_by_the_next_ingestor() {
-    let mut cluster = Cluster::settled(7, Rules::NEWEST, 1).await;
+    let mut cluster = Cluster::settled(7, 1).await;
     cluster.take(Step::KillIngestor(0)).await;
     cluster.take(Step::StopEngine(WHOLE_REPLAY)).await;
     cluster.take(Step::StartIngestor(1)).await;
@@ -553,7 +541,7 @@ async fn engine_that_dies_with_its_ingestor_is_expired_by_the_next_ingestor() {
 #[tokio::test(start_paused = true)]
 async fn busy_fleet_causes_few_batches_and_a_single_busy_engine_is_not_delayed() {
     const ENGINES: usize = 24;
-    let mut cluster = Cluster::new(8, Rules::NEWEST).await;
+    let mut cluster = Cluster::new(8).await;
     for number in KEPT.len()..ENGINES {
         let mut engine = EngineServer::new(number, usize::MAX);
         engine.start(&cluster.network);
@@ -580,7 +568,7 @@ async fn busy_fleet_causes_few_batches_and_a_single_busy_engine_is_not_delayed()
 #[tokio::test(start_paused = true)]
 async fn idle_engines_stay_exact_through_an_outage_of_the_store_of_five_seconds() {
     for ticks_before in (0..20).step_by(3) {
-        let mut cluster = Cluster::settled(12, Rules::NEWEST, 1).await;
+        let mut cluster = Cluster::settled(12, 1).await;
         cluster
             .run_for(super::TICK * ticks_before)
             .await
@@ -601,17 +589,15 @@ async fn idle_engines_stay_exact_through_an_outage_of_the_store_of_five_seconds(
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_engine_that_the_store_has_lost_is_replayed_with_and_without_leases() {
-    for rules in [Rules::SECOND, Rules::NEWEST] {
-        let mut cluster = Cluster::settled(13, rules, 1).await;
+async fn idle_engine_that_the_store_has_lost_is_replayed() {
+    let mut cluster = Cluster::settled(13, 1).await;
 
-        let endpoint = publisher(WHOLE_REPLAY).endpoint;
-        cluster.store.append(&Command::EndpointRemoved {
-            endpoint,
-            rank: None,
-        });
-        cluster.wait(5).await;
+    let endpoint = publisher(WHOLE_REPLAY).endpoint;
+    cluster.store.append(&Command::EndpointRemoved {
+        endpoint,
+        rank: None,
+    });
+    cluster.wait(5).await;
 
-        assert!(cluster.is_right(WHOLE_REPLAY), "{rules:?}");
-    }
+    assert!(cluster.is_right(WHOLE_REPLAY));
 }

@@ -224,23 +224,32 @@ fn cache_group_omitted_by_an_older_format_is_recognized_at_its_next_event() {
         chain(None, &[1, 2]),
         in_group(WINDOW, Some(1), &[21, 22], &[23, 2]),
     ];
-    let mut batch = Batch {
-        commands: vec![Command::Events(EventsCommand {
-            publisher: publisher(0),
-            model: "m".to_owned(),
-            spaces: all_spaces(),
-            messages: vec![message(0, 1, changes.clone())],
-        })],
+
+    // Stored logs have such a group by its hashes, which were left out, and with unknown needs.
+    let group = CacheGroup {
+        needs: GroupNeeds::Unknown,
+        ..WINDOW
     };
-    assert_eq!(batch.rules_needed(), Rules::FOURTH);
-    batch.omit_inner_markers();
-    assert_eq!(batch.rules_needed(), Rules::FIRST);
+    let mut spaces = all_spaces();
+    let omitted = Change::StoredByHash {
+        medium: Medium::Gpu,
+        group: group.number,
+        space: spaces.len() as u16,
+        hashes: Vec::new(),
+    };
+    spaces.push(spaces[0].of_group(group));
+    let stored = Command::Events(EventsCommand {
+        publisher: publisher(0),
+        model: "m".to_owned(),
+        spaces,
+        messages: vec![message(0, 1, vec![changes[0].clone(), omitted])],
+    });
 
     let is_unknown = |bench: &Bench| {
         CacheLayout::of(&bench.replica.spaces[&publisher(0)]).has(GroupNeeds::Unknown)
     };
     let mut bench = Bench::cold();
-    bench.apply(&batch.commands[0]);
+    bench.apply(&stored);
     assert!(is_unknown(&bench));
 
     bench.publish(changes);

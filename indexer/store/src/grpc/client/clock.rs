@@ -1,7 +1,6 @@
 //! Translates timestamps from a node's clock to this process's clock.
 
 use proto_api::v1;
-use proto_api::v1::watch_response::Item;
 
 use crate::seam::WatchItem;
 
@@ -40,17 +39,7 @@ impl NodeClockEstimator {
 
     /// Learns from a message that has arrived at `now_ms`.
     pub(super) fn observe(&mut self, message: &v1::WatchResponse, now_ms: u64) {
-        let item_ms = match &message.item {
-            Some(Item::Changes(changes)) => changes.applied_at_ms,
-            Some(Item::Heartbeat(heartbeat)) => heartbeat.at_ms,
-            _ => 0,
-        };
-        // Nodes up to 0.2.0 give only the item's time.
-        let sent_at_ms = message.sent_at_ms.max(item_ms);
-        if sent_at_ms == 0 {
-            return;
-        }
-
+        let sent_at_ms = message.sent_at_ms;
         let drift = (now_ms - self.drifted_ms) / DRIFT_PERIOD_MS;
         self.drifted_ms += drift * DRIFT_PERIOD_MS;
 
@@ -92,6 +81,8 @@ impl NodeClockEstimator {
 
 #[cfg(test)]
 mod tests {
+    use proto_api::v1::watch_response::Item;
+
     use super::*;
 
     /// The node's clock is an hour ahead.
@@ -99,7 +90,7 @@ mod tests {
     const NODE_MS: u64 = LOCAL_MS + 3_600_000;
 
     /// The ages of items, from the seconds at which each was current, was sent, and arrived.
-    fn ages<const N: usize>(items: [(u64, Option<u64>, u64); N]) -> [u64; N] {
+    fn ages<const N: usize>(items: [(u64, u64, u64); N]) -> [u64; N] {
         let mut clock = NodeClockEstimator::new(&v1::WatchResponse::default(), LOCAL_MS);
         items.map(|(current, sent, arrived)| {
             let at_ms = NODE_MS + current * 1000;
@@ -108,7 +99,7 @@ mod tests {
                     at_ms,
                     ..Default::default()
                 })),
-                sent_at_ms: sent.map_or(0, |sent| NODE_MS + sent * 1000),
+                sent_at_ms: NODE_MS + sent * 1000,
             };
 
             let now_ms = LOCAL_MS + arrived * 1000;
@@ -119,26 +110,21 @@ mod tests {
 
     #[test]
     fn age_includes_a_backlog_from_the_first_message_on() {
-        assert_eq!(ages([(5, Some(30), 30), (7, Some(31), 31)]), [25, 24]);
+        assert_eq!(ages([(5, 30, 30), (7, 31, 31)]), [25, 24]);
     }
 
     #[test]
     fn age_includes_buffering_delay_that_lasts_twenty_minutes() {
-        let late = |second| (second - 20, Some(second - 20), second);
+        let late = |second| (second - 20, second - 20, second);
 
-        let ages = ages([(0, Some(0), 0), late(400), late(800), late(1200)]);
+        let ages = ages([(0, 0, 0), late(400), late(800), late(1200)]);
 
         assert_eq!(ages, [0, 20, 20, 20]);
     }
 
     #[test]
-    fn age_without_send_time_is_relative_to_fastest_item() {
-        assert_eq!(ages([(0, None, 0), (2, None, 5), (6, None, 6)]), [0, 3, 0]);
-    }
-
-    #[test]
     fn age_leaves_out_the_drift_of_a_clock() {
-        assert_eq!(ages([(0, Some(0), 0), (4_998, Some(4_998), 5_000)]), [0, 0]);
+        assert_eq!(ages([(0, 0, 0), (4_998, 4_998, 5_000)]), [0, 0]);
     }
 
     #[test]

@@ -10,15 +10,10 @@ use tonic::{Code, Extensions, Request, Status};
 
 use super::diagnosis::failure;
 use crate::grpc::{ExpectedStore, RENEWS_LEASES};
-use crate::seam::AppendError;
 
 /// A change of drains has a call of its own, because it needs more than the right to write.
 pub(super) enum BatchRequest {
-    Append {
-        request: AppendRequest,
-        /// The position of the command that renews a lease.
-        renewal: Option<usize>,
-    },
+    Append(AppendRequest),
     ChangeDrains(v1::DrainChange),
 }
 
@@ -26,10 +21,7 @@ impl BatchRequest {
     pub(super) fn of(batch: &Batch) -> Self {
         match &batch.commands[..] {
             [Command::ChangeDrains(change)] => Self::ChangeDrains(change.into()),
-            commands => Self::Append {
-                request: AppendRequest::of(batch),
-                renewal: batch.renewal().map(|_| commands.len() - 1),
-            },
+            _ => Self::Append(AppendRequest::of(batch)),
         }
     }
 
@@ -40,7 +32,7 @@ impl BatchRequest {
     ) -> Result<v1::AppendResponse, Status> {
         let extensions = Extensions::new();
         let response = match self {
-            Self::Append { request, .. } => {
+            Self::Append(request) => {
                 metadata.insert(RENEWS_LEASES, MetadataValue::from_static("1"));
                 let request = Request::from_parts(metadata, extensions, request.clone());
                 store.append(request).await
@@ -55,36 +47,20 @@ impl BatchRequest {
 
     /// An ingestor waits until it is given its right. An operator's command must hear the refusal.
     pub(super) fn failure(&self, status: &Status, tls: bool) -> StoreFailure {
-        let message = match (self, status.code()) {
-            // A node of an older release keeps the whole store at its format.
-            (Self::ChangeDrains(_), Code::Unimplemented) => AppendError::older_format().to_string(),
+        match (self, status.code()) {
             (Self::ChangeDrains(_), Code::PermissionDenied | Code::Unauthenticated) => {
-                format!("the store rejects the scorer: {}", status.message())
+                let message = format!("the store rejects the scorer: {}", status.message());
+                StoreFailure::Refused { message }
             }
-            (Self::Append { renewal, .. }, _) => match failure(status, tls) {
-                // Such a node does not know the command either.
-                StoreFailure::Invalid {
-                    field: Some(field), ..
-                } if is_unknown_command(&field, *renewal) => {
-                    AppendError::older_format().to_string()
-                }
-                other => return other,
-            },
-            _ => return failure(status, tls),
-        };
-        StoreFailure::Refused { message }
+            _ => failure(status, tls),
+        }
     }
 
     /// The encoded size in bytes. A change of drains is far below every limit, and counts as 0.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Append { request, .. } => request.len(),
+            Self::Append(request) => request.len(),
             Self::ChangeDrains(_) => 0,
         }
     }
-}
-
-/// Whether a node has refused the command at `position` as being of no kind that it knows.
-fn is_unknown_command(field: &str, position: Option<usize>) -> bool {
-    position.is_some_and(|position| field == format!("commands[{position}].command"))
 }

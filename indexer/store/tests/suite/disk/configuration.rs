@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use common_server::metrics::Registry;
-use indexer_store::{AppendError, EmbeddedStore, IndexWriter, MemoryCapacity};
-use proto_model::{Command, HistoryId, Trust};
+use indexer_store::{EmbeddedStore, IndexWriter, MemoryCapacity};
+use proto_model::{HistoryId, Trust};
 
 use crate::disk::golden::golden;
 use crate::disk::support::*;
@@ -64,73 +64,22 @@ async fn index_beyond_the_memory_gets_room_once_and_not_at_each_restart() {
 }
 
 #[tokio::test]
-async fn keep_format_delays_the_upgrade_but_never_downgrades() {
-    let directory = tempfile::tempdir().expect("a directory");
-    copy(&golden(2), directory.path());
-    for (keep_format, expected) in [(true, &[2, 2][..]), (false, &[2, 2, 6]), (true, &[2, 2, 6])] {
-        let store = open_set(directory.path(), |it| it.keep_format = keep_format);
-        let history = append(&store, 3, 0).await;
-        store.close().await;
-        assert_eq!(formats(directory.path()), expected);
-        assert_eq!(history.is_some(), expected.contains(&6));
-    }
-}
-
-#[tokio::test]
-async fn kept_formats_2_and_3_stay_unchanged_and_refuse_drains() {
-    for format in [2, 3] {
+async fn directory_of_an_older_format_switches_when_it_opens() {
+    for format in 2..=5 {
         let directory = tempfile::tempdir().expect("a directory");
         copy(&golden(format), directory.path());
 
-        let store = open_set(directory.path(), |state| state.keep_format = true);
-        append(&store, 3, 0).await;
-        let refused = store.append(&drains(&[], &[1])).await;
-        assert!(matches!(refused, Err(AppendError::Refused { .. })));
-        let backup = store.backup().bytes().next().expect("a header");
+        let store = open(directory.path()).expect("opens");
+        let outage = OutageRecoveryBatches::default();
+        for batch in [drains(&[], &[9]), lease(9, 1, Some(1), &[]), outage.gap] {
+            store.append(&batch).await.expect("appended");
+        }
+        let is_learning = |line: &String| line.starts_with("Learning");
+        assert!(content(&store).await.iter().any(is_learning));
         store.close().await;
 
-        assert_eq!(formats(directory.path()), [format as u8; 2]);
-        assert_eq!(backup.expect("encoded")[8], format as u8);
+        assert_eq!(formats(directory.path()), [format as u8, format as u8, 6]);
     }
-}
-
-#[tokio::test]
-async fn kept_format_4_accepts_drains_and_leases_but_no_ancestry() {
-    let directory = tempfile::tempdir().expect("a directory");
-    copy(&golden(4), directory.path());
-    let mut outage = OutageRecoveryBatches::default();
-    let is_sweep = |command: &Command| matches!(command, Command::Sweep(_));
-    outage.gap.commands.retain(|command| !is_sweep(command));
-
-    let store = open_set(directory.path(), |state| state.keep_format = true);
-    for batch in [drains(&[], &[9]), lease(9, 1, Some(1), &[]), outage.gap] {
-        store.append(&batch).await.expect("appended");
-    }
-    let refused = store.append(&outage.answers[0]).await;
-    assert!(matches!(refused, Err(AppendError::Refused { .. })));
-
-    let is_learning = |line: &String| line.starts_with("Learning");
-    assert!(!content(&store).await.iter().any(is_learning));
-    store.close().await;
-    assert_eq!(formats(directory.path()), [4, 4]);
-
-    let switched = open(directory.path()).expect("opens");
-    assert!(content(&switched).await.iter().any(is_learning));
-}
-
-#[tokio::test]
-async fn kept_format_5_accepts_ancestry_but_no_sweep() {
-    let directory = tempfile::tempdir().expect("a directory");
-    copy(&golden(5), directory.path());
-    let outage = OutageRecoveryBatches::default();
-
-    let store = open_set(directory.path(), |state| state.keep_format = true);
-    store.append(&outage.answers[0]).await.expect("appended");
-    let refused = store.append(&outage.gap).await;
-    assert!(matches!(refused, Err(AppendError::Refused { .. })));
-
-    store.close().await;
-    assert_eq!(formats(directory.path()), [5, 5]);
 }
 
 #[tokio::test]
@@ -189,21 +138,19 @@ async fn drains_outlive_a_restart_and_are_in_a_backup() {
 
 #[tokio::test]
 async fn restored_backup_starts_new_history_with_suspect_publishers() {
-    for keep_format in [true, false] {
-        let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let store = open_set(live.path(), |it| it.keep_format = keep_format);
-        append(&store, 1, 0).await;
-        let (original, backup) = (append(&store, 2, 0).await, store.backup());
-        let bytes: Vec<_> = backup.bytes().flat_map(|it| it.expect("encoded")).collect();
-        fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
+    let [live, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let store = open(live.path()).expect("opens");
+    append(&store, 1, 0).await;
+    let (original, backup) = (append(&store, 2, 0).await, store.backup());
+    let bytes: Vec<_> = backup.bytes().flat_map(|it| it.expect("encoded")).collect();
+    fs::write(copy.path().join(backup.file_name()), bytes).expect("written");
 
-        let restored = open(copy.path()).expect("opens");
-        let history = append(&restored, 1, 1).await;
-        assert!(history.is_some() && history != original);
-        restored.close().await;
+    let restored = open(copy.path()).expect("opens");
+    let history = append(&restored, 1, 1).await;
+    assert!(history.is_some() && history != original);
+    restored.close().await;
 
-        let restored = open(copy.path()).expect("opens again");
-        let trust = |number| restored.cursor(&publisher(number)).expect("known").trust;
-        assert_eq!([trust(1), trust(2)], [Trust::Exact, Trust::Suspect]);
-    }
+    let restored = open(copy.path()).expect("opens again");
+    let trust = |number| restored.cursor(&publisher(number)).expect("known").trust;
+    assert_eq!([trust(1), trust(2)], [Trust::Exact, Trust::Suspect]);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use indexer_store::conformance::drains;
 use indexer_store::grpc::{RemoteSettings, RemoteStore, StoreService, StoreServiceSettings};
-use indexer_store::{AppendError, EmbeddedSettings, EmbeddedStore, IndexWriter};
+use indexer_store::{EmbeddedSettings, EmbeddedStore, IndexWriter};
 use proto_api::AppendRequest;
 use proto_api::v1::WatchRequest;
 use proto_api::v1::store_client::StoreClient;
@@ -28,10 +28,8 @@ fn serve(routes: Routes) -> String {
     address
 }
 
-pub(crate) fn serve_store(keep_format: bool) -> String {
-    let mut settings = EmbeddedSettings::default();
-    settings.state.keep_format = keep_format;
-    let store = Arc::new(EmbeddedStore::in_memory(settings));
+pub(crate) fn serve_store() -> String {
+    let store = Arc::new(EmbeddedStore::in_memory(EmbeddedSettings::default()));
 
     let limits = StoreServiceSettings::default();
     let service = StoreService::new(Arc::clone(&store) as _, store, limits);
@@ -54,25 +52,16 @@ fn begin(id: u64) -> Batch {
 /// `Append` needs only the right to write.
 #[tokio::test]
 async fn a_drain_cannot_be_sent_as_an_append() {
-    let address = serve_store(false);
+    let address = serve_store();
     let request = AppendRequest::of(&begin(1));
     let refused = raw(&address).await.append(request).await;
     assert_eq!(refused.expect_err("refused").code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
-async fn drain_is_permanently_refused_by_an_older_format_or_node() {
-    for address in [serve_store(true), serve(Routes::default())] {
-        let error = remote(&address).append(&begin(1)).await.expect_err("older");
-        assert!(matches!(error, AppendError::Refused { .. }), "{error}");
-        assert!(error.to_string().contains("older format"), "{error}");
-    }
-}
-
-#[tokio::test]
 async fn watch_sends_drains_only_to_readers_that_declare_support() {
     for (rules, expected) in [(0, 0), (Rules::SECOND.0, 0), (Rules::THIRD.0, 2)] {
-        let address = serve_store(false);
+        let address = serve_store();
         let store = remote(&address);
         store.append(&begin(1)).await.expect("appended");
 

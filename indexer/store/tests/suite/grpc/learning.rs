@@ -1,8 +1,8 @@
 //! Learning on the wire: which stores take answers, and which readers see questions.
 
 use futures::StreamExt;
+use indexer_store::IndexWriter;
 use indexer_store::conformance::OutageRecoveryBatches;
-use indexer_store::{AppendError, IndexWriter};
 use proto_api::v1::WatchRequest;
 use proto_api::v1::watch_response::Item;
 use proto_model::{Delta, Rules};
@@ -10,19 +10,10 @@ use proto_model::{Delta, Rules};
 use super::drains::{raw, remote, serve_store};
 
 #[tokio::test]
-async fn older_format_permanently_refuses_ancestry_answers() {
-    let store = remote(&serve_store(true));
-    let refused = store
-        .append(&OutageRecoveryBatches::default().answers[0])
-        .await;
-    assert!(matches!(refused, Err(AppendError::Refused { .. })));
-}
-
-#[tokio::test]
 async fn older_reader_gets_linked_blocks_but_no_learning_deltas() {
     for rules in [Rules::THIRD, Rules::FOURTH] {
         let outage = OutageRecoveryBatches::default();
-        let address = serve_store(false);
+        let address = serve_store();
         let store = remote(&address);
         store.append(&outage.gap).await.expect("appended");
 

@@ -1,9 +1,9 @@
-//! Leases on the wire, beside nodes of older releases and writers without leases.
+//! Leases on the wire, also of writers that renew none.
 
 use std::time::Duration;
 
+use indexer_store::IndexWriter;
 use indexer_store::conformance::lease;
-use indexer_store::{AppendError, IndexWriter};
 use proto_api::AppendRequest;
 use proto_model::{Batch, Command, Endpoint, EventsCommand, IngestorId, Lease, Publisher, Rank};
 use tonic::Code;
@@ -29,22 +29,15 @@ fn events_of(address: &str) -> Batch {
 }
 
 #[tokio::test]
-async fn lease_is_permanently_refused_by_an_older_format() {
-    let store = remote(&serve_store(true));
-    let refused = store.append(&lease(1, 1, Some(1), &[])).await;
-    assert!(matches!(refused, Err(AppendError::Refused { .. })));
-}
-
-#[tokio::test]
 async fn lease_with_too_many_publishers_is_refused() {
     let request = AppendRequest::of(&lease(1, 1, Some(40_000), &[]));
-    let refused = raw(&serve_store(false)).await.append(request).await;
+    let refused = raw(&serve_store()).await.append(request).await;
     assert_eq!(refused.expect_err("refused").code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
 async fn node_holds_a_lease_only_for_the_publishers_that_a_program_writes() {
-    let address = serve_store(false);
+    let address = serve_store();
     let ingestor = remote(&address);
     let mut program = raw(&address).await;
     ingestor.append(&stored(1, 0, 1)).await.expect("appended");
@@ -54,7 +47,7 @@ async fn node_holds_a_lease_only_for_the_publishers_that_a_program_writes() {
     for number in 1..3000 {
         let renewed = ingestor.append(&lease(1, number, Some(0), &[])).await;
         let table = renewed.expect("appended").leases.expect("all leases");
-        let is_older = |lease: &&Lease| lease.term.ingestor == IngestorId::OLDER;
+        let is_older = |lease: &&Lease| lease.term.ingestor == IngestorId::STORE_API;
         if let Some(lease) = table.leases.iter().find(is_older) {
             assert!(lease.hears(&publisher("old:1")));
             assert_eq!(lease.publishers.len(), 1);

@@ -37,13 +37,13 @@ pub(crate) struct ReplySummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyOrigin {
     Engine,
-    /// An endpoint that is another gateway. Release 0.2.0 answers as an engine does.
+    /// An endpoint that is another gateway.
     ChainedGateway {
         reached: usize,
     },
     /// A proxy on the way to a peer.
     Proxy,
-    /// A peer's gateway. Releases up to 0.1.0 (Raft 4) do not say how many engines the request has reached.
+    /// A peer's gateway. Its failures say how many engines the request has reached.
     Peer {
         reached: Option<usize>,
     },
@@ -107,12 +107,6 @@ impl AttemptReport {
                 }),
             ) => reached,
             (_, Some(ReplyOrigin::ChainedGateway { reached })) => reached.max(1),
-            // An older peer has used all its attempts, and at most one was kept from it.
-            (AttemptResultKind::Failed(status), Some(ReplyOrigin::Peer { .. }))
-                if status != 503 =>
-            {
-                2
-            }
             (AttemptResultKind::NoAnswer(Failure::Unreachable | Failure::TransferWithdrawn), _)
             | (AttemptResultKind::Declined, _) => 0,
             _ => 1,

@@ -22,9 +22,6 @@ use crate::engines::served::BaseModel;
 use crate::engines::template::ChatTemplateFingerprint;
 use crate::view::IndexReadView;
 
-/// Operators filter log lines by this name.
-const LOG_TARGET: &str = "scorer_server::engine_watch::probing";
-
 /// How often tokenizers and versions are looked at.
 pub(super) const TICK: Duration = Duration::from_millis(250);
 
@@ -201,7 +198,7 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
         && let Some(difference) = &result.difference
         && template != assumed
     {
-        tracing::warn!(target: LOG_TARGET, model, %difference, "the engine tokenizes a request differently from KVAtlas");
+        tracing::warn!(model, %difference, "the engine tokenizes a request differently from KVAtlas");
     }
 
     let is_repeat = engine.probes.lock().is_answered();
@@ -221,7 +218,6 @@ async fn probe(engines: &Arc<Engines>, engine: Arc<ModelEngine>) -> bool {
         }
         Err(error) => {
             tracing::debug!(
-                target: LOG_TARGET,
                 engine = engine.address,
                 error = with_causes(&error),
                 "probes have no response"

@@ -133,10 +133,6 @@ async fn prompts_are_sent_for_tokenization_only_to_candidates_in_a_pool() {
     assert!(world.score(at(of_other_pool, chat(5))).await.is_err());
     world.score(at(own, chat(5))).await.unwrap();
 
-    world.scorer.engines().set_older_pickers(true);
-    let answer = world.score(of_picker(at(own, chat(6)))).await.unwrap();
-    assert!(answer.no_tokens.is_some());
-
     assert_eq!(own.requests_with(SECRET), 5);
     assert_eq!(of_other_pool.requests_with(SECRET), 0);
     assert_eq!(only_in_events.state().requests, []);

@@ -36,7 +36,7 @@ const ASK_INTERVAL: Duration = Duration::from_secs(2);
 /// does not refuse the question. The call still ends after [`CALL_TIMEOUT`].
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A scorer of 0.4.0 refuses such a question too, and is asked again after this time.
+/// A scorer whose queue is full refuses such a question too, and is asked again after this time.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a new scorer waits for DNS or for a scorer that does not answer.
@@ -183,7 +183,6 @@ async fn if_ready(other: Arc<ScorerChannel>) -> Option<Arc<ScorerChannel>> {
     (answer.get_ref().status() == ServingStatus::Serving).then_some(other)
 }
 
-/// `None` also from a scorer of 0.3.0.
 async fn engines_of(other: Arc<ScorerChannel>) -> Option<RelayEnginesResponse> {
     let mut client =
         OperatorsClient::new(other.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -127,16 +127,10 @@ fn unshared_drain_applies_and_waits_only_at_its_own_picker() {
     let [drained, other] = [(); 2].map(|()| HoldingEngine::start());
     let endpoints = ["--endpoint", &drained.address, &other.address];
     let newest = standalone(&[]);
-    let older_format = standalone(&["--set", "store.keep_format=true"]);
     let no_scorer = free_address();
 
     for (scorers, flags, reason) in [
         (scorer_addresses(&[&newest]), &["--this-picker"][..], None),
-        (
-            scorer_addresses(&[&older_format]),
-            &[],
-            Some("older format"),
-        ),
         (no_scorer, &[], Some("no scorer is reached")),
     ] {
         let [asked, unasked] = [(); 2].map(|()| gateway(&scorers, &endpoints));

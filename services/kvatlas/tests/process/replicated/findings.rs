@@ -112,12 +112,12 @@ fn findings_name_engines_without_kv_events_and_unreachable_scorers() {
     browser.shows("#verdict", "The index follows 1 of 3 engines");
     browser.shows("#findings", &format!("{dead} · engine_down · expected:"));
 
-    // A scorer of 0.5.0 names no kind.
-    let of_0_5_0 = browser.run(
+    // A newer release's finding can have a kind that this scorer does not name.
+    let without_kind = browser.run(
         "return import('./trouble.js').then(({ article }) =>
             article({ level: 'error', subject: 's', seen: 'a', expected: 'b', advice: 'c' }).textContent)",
     );
-    assert_eq!(of_0_5_0, "erroras · expected: bFix: c");
+    assert_eq!(without_kind, "erroras · expected: bFix: c");
 
     let mut second = engine(&[&ingestor], &mute, &[]);
     second.publish(1);

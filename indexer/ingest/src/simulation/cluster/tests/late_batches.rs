@@ -11,7 +11,7 @@ const LEASE_SECONDS: u64 = Lease::DURATION.as_secs();
 impl Cluster {
     /// One ingestor is connected to engines that have published nothing.
     async fn cold(seed: u64) -> Self {
-        let mut cluster = Self::new(seed, Rules::NEWEST).await;
+        let mut cluster = Self::new(seed).await;
         cluster.take(Step::StartIngestor(0)).await;
         cluster.wait(6).await;
         cluster
@@ -61,7 +61,7 @@ async fn late_first_message_of_an_ended_run_is_removed_within_a_lease() {
 #[tokio::test(start_paused = true)]
 async fn late_removal_of_a_running_engine_is_undone_within_a_lease() {
     let engine = WHOLE_REPLAY;
-    let mut cluster = Cluster::settled(2, Rules::NEWEST, 1).await;
+    let mut cluster = Cluster::settled(2, 1).await;
     cluster.take(Step::Delay(BatchKind::Removal, 20)).await;
     cluster
         .take(Step::Refuse {
@@ -108,7 +108,7 @@ async fn engine_that_no_lease_names_becomes_unheard_and_expires() {
 #[tokio::test(start_paused = true)]
 async fn backlog_of_an_ended_run_stays_out_of_the_next_incarnation_without_a_replay() {
     let engine = NO_REPLAY;
-    let mut cluster = Cluster::settled(4, Rules::NEWEST, 2).await;
+    let mut cluster = Cluster::settled(4, 2).await;
     cluster
         .take(Step::Refuse {
             engine,

@@ -1,5 +1,4 @@
-//! Snapshots of formats up to 4, which lie in the database. The releases with those formats know
-//! no others, so a node writes these until the store uses `Rules::THIRD`.
+//! Reads the snapshots of formats up to 4, which lie in the database.
 //!
 //! ```text
 //!  image piece ──▶ length LE (4) | postcard ──▶ cut into chunks ──▶ the tree not in use
@@ -7,10 +6,7 @@
 //!  chunk    check LE (8) | generation LE (8) | number LE (4) | bytes
 //! ```
 //!
-//! Snapshots alternate between two trees. The active tree is not touched until the other one is
-//! active. The next snapshot overwrites the chunks of an unfinished one.
-
-use std::error::Error;
+//! Snapshots alternate between two trees.
 
 use indexer_state::{ImagePiece, Restorer, State};
 
@@ -18,15 +14,10 @@ use super::NodeDisk;
 use super::database::{Database, SledTreeId};
 use super::error::OpenError;
 use super::head::StoredSnapshot;
-use super::record::{RECORD, checked, record};
+use super::record::checked;
 use super::sled_database::{DATABASE, catching_panics};
-use super::throttle::SnapshotWriteThrottle;
 
 const CHUNK_SEED: u64 = 0x6b76_7261_6368_756e;
-const CHUNK_HEADER: usize = 20;
-
-/// Bytes of a snapshot in one chunk.
-const CHUNK: usize = RECORD - CHUNK_HEADER;
 
 pub(super) fn read_chunks(disk: &NodeDisk, stored: &StoredSnapshot) -> Result<State, OpenError> {
     let database = &disk.storage.database;
@@ -62,65 +53,15 @@ pub(super) fn read_chunks(disk: &NodeDisk, stored: &StoredSnapshot) -> Result<St
     restorer.finish().map_err(OpenError::Restore)
 }
 
-/// Writes a state's chunks, and removes the surplus chunks of an earlier, longer snapshot. Returns
-/// the number of chunks and their bytes.
-pub(super) fn write_chunks(
-    database: &dyn Database,
-    generation: u64,
-    state: &State,
-    mut throttle: SnapshotWriteThrottle,
-) -> Result<(u32, u64), Box<dyn Error>> {
-    let tree = SledTreeId::snapshot(generation);
-    let mut chunks = 0_u32;
-    let mut written = 0_u64;
-    let mut write = |bytes: &[u8]| -> Result<(), Box<dyn Error>> {
-        throttle.wait_for(bytes.len());
-        database.insert(
-            tree,
-            &chunks.to_be_bytes(),
-            chunk(generation, chunks, bytes),
-        )?;
-        chunks = chunks.checked_add(1).ok_or("too large")?;
-        written += bytes.len() as u64;
-        Ok(())
-    };
-
-    let mut buffer = Vec::new();
-    for piece in state.image() {
-        let piece = postcard::to_vec(&piece)?;
-        buffer.extend_from_slice(&u32::try_from(piece.len())?.to_le_bytes());
-        buffer.extend_from_slice(&piece);
-
-        let full = buffer.len() - buffer.len() % CHUNK;
-        buffer[..full].chunks(CHUNK).try_for_each(&mut write)?;
-        buffer.drain(..full);
-    }
-    if !buffer.is_empty() {
-        write(&buffer)?;
-    }
-
-    remove_chunks(database, tree, chunks)?;
-    Ok((chunks, written))
-}
-
 /// Frees the space of both trees, once the active snapshot is a file.
 pub(super) fn remove_all_chunks(database: &dyn Database) -> sled::Result<()> {
-    remove_chunks(database, SledTreeId::EvenSnapshot, 0)?;
-    remove_chunks(database, SledTreeId::OddSnapshot, 0)
-}
-
-fn remove_chunks(database: &dyn Database, tree: SledTreeId, from: u32) -> sled::Result<()> {
-    for item in database.records(tree, &from.to_be_bytes()) {
-        let (key, _) = item?;
-        database.remove(tree, &key)?;
+    for tree in [SledTreeId::EvenSnapshot, SledTreeId::OddSnapshot] {
+        for item in database.records(tree, &[]) {
+            let (key, _) = item?;
+            database.remove(tree, &key)?;
+        }
     }
     Ok(())
-}
-
-fn chunk(generation: u64, number: u32, bytes: &[u8]) -> Vec<u8> {
-    let generation = generation.to_le_bytes();
-    let number = number.to_le_bytes();
-    record(CHUNK_SEED, &[&generation, &number, bytes])
 }
 
 /// The bytes in a chunk; `None` if it is damaged or not the expected chunk.

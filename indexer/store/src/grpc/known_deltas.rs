@@ -1,4 +1,4 @@
-//! Filters newer kinds of deltas out of the watches of older releases, which would end their watch
+//! Sends a reader only the kinds of deltas that its `WatchRequest.rules` cover. It may end its watch
 //! at the first unknown kind.
 
 use std::sync::Arc;
