@@ -12,7 +12,7 @@ from install import REPOSITORY
 from recordings import TESTDATA, Outcome
 from release import Release
 
-METRIC_READERS = ["common/engine/src", "router/monitor/src"]
+METRIC_READERS = ["common/engine/src", "pool/monitor/src"]
 # Prometheus's client appends these to the names of counters and histograms.
 METRIC_SUFFIXES = ["", "_total", "_count", "_sum"]
 

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use load::{LoadedPool, load};
+use missing::{MissingFiles, MissingTracker};
+use read::{FileContent, FilesRead, read_all, same_contents};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -16,9 +19,6 @@ use crate::departures::{Departure, DepartureTracker, QUEUE_CAPACITY};
 use crate::manifest::{ManifestError, ManifestErrors, ResolvedPool};
 use crate::source::{Discovery, PoolViewSender, SourceError};
 use crate::view::Strategy;
-use load::{LoadedPool, load};
-use missing::{MissingFiles, MissingTracker};
-use read::{FileContent, FilesRead, read_all, same_contents};
 
 /// The shortest interval between two reads, regardless of the settings.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(10);

@@ -20,16 +20,15 @@ mod token_review;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use access_secret::fill_secret;
+pub use deletion_costs::{DeletionCost, DeletionCosts};
 use futures::future::BoxFuture;
 use http::Uri;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::config::Kubeconfig;
 use kube::{Client, Config};
-use tokio::sync::{mpsc, watch};
-
-pub use access_secret::fill_secret;
-pub use deletion_costs::{DeletionCost, DeletionCosts};
 pub use token_review::TokenReviewer;
+use tokio::sync::{mpsc, watch};
 
 use crate::departures::Departure;
 use crate::manifest::{Kind, PoolGroup, ResourceName};

@@ -86,7 +86,7 @@ impl Adapters {
 
 /// The adapters of the requests at one engine, the latest first.
 #[derive(Debug, Default)]
-pub(crate) struct SentAdapters(VecDeque<(AdapterId, AdapterUse)>);
+pub struct SentAdapters(VecDeque<(AdapterId, AdapterUse)>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct AdapterUse {
@@ -96,7 +96,7 @@ struct AdapterUse {
 }
 
 impl SentAdapters {
-    pub(crate) fn begin(&mut self, adapter: AdapterId) {
+    pub fn begin(&mut self, adapter: AdapterId) {
         let position = self.0.iter().position(|(other, _)| *other == adapter);
         let known = position.and_then(|index| self.0.remove(index));
         let mut used = known.map(|(_, used)| used).unwrap_or_default();
@@ -106,13 +106,13 @@ impl SentAdapters {
         self.0.truncate(ADAPTERS_MAX);
     }
 
-    pub(crate) fn has_run(&mut self, adapter: Option<AdapterId>) {
+    pub fn has_run(&mut self, adapter: Option<AdapterId>) {
         if let Some(used) = adapter.and_then(|adapter| self.use_of(adapter)) {
             used.has_slot = true;
         }
     }
 
-    pub(crate) fn end(&mut self, adapter: AdapterId) {
+    pub fn end(&mut self, adapter: AdapterId) {
         if let Some(used) = self.use_of(adapter) {
             used.requests = used.requests.saturating_sub(1);
             used.has_slot &= used.requests > 0;
@@ -120,7 +120,7 @@ impl SentAdapters {
     }
 
     /// See [`QueuePrecedence::without_slot`](crate::QueuePrecedence::without_slot).
-    pub(crate) fn without_slot(&self, adapter: AdapterId) -> u32 {
+    pub fn without_slot(&self, adapter: AdapterId) -> u32 {
         let mut requests = 0;
         for (other, used) in &self.0 {
             if !used.has_slot {
@@ -137,7 +137,7 @@ impl SentAdapters {
         found.map(|(_, used)| used)
     }
 
-    pub(crate) fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterAvailability {
+    pub fn state(&self, adapter: AdapterId, reported: &Adapters) -> AdapterAvailability {
         let is_reported = |adapter| reported.active().any(|other| other == adapter);
         let unreported = self
             .0

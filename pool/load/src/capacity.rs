@@ -35,7 +35,7 @@ const REQUEST_SECONDS_MAX: f64 = 3_600.0;
 const PLACES_PER_RESERVED: u32 = 10;
 
 /// The share of a batch that the right number of engines uses.
-pub(crate) const BATCH_SHARE_TARGET: f64 = 0.8;
+pub const BATCH_SHARE_TARGET: f64 = 0.8;
 
 /// The same for the KV cache, as a share of `saturated_kv_usage`.
 const KV_SHARE_TARGET: f64 = 0.875;
@@ -99,7 +99,7 @@ impl Load {
     }
 
     /// The time until the batch has a place for a request that comes after so many others.
-    pub(crate) fn batch_seconds(&self, requests: f64, reply_seconds: f64) -> f64 {
+    pub fn batch_seconds(&self, requests: f64, reply_seconds: f64) -> f64 {
         let Some(limit) = self.capacity.batch_limit().map(f64::from) else {
             return 0.0;
         };
@@ -131,19 +131,19 @@ impl Load {
 
 /// The time until a prompt fits that would bring the KV cache to this `usage`. The whole cache is free again
 /// after the duration of one reply.
-pub(crate) fn cache_seconds(usage: f64, reply_seconds: f64) -> f64 {
+pub fn cache_seconds(usage: f64, reply_seconds: f64) -> f64 {
     (usage - FULL_KV_USAGE).max(0.0) * reply_seconds
 }
 
 impl Policy {
     /// The tokens that an engine can keep. Its tier has a copy of what is in its KV cache. `None` if it does
     /// not report its size.
-    pub(crate) fn cache_tokens(&self, load: &Load) -> Option<u32> {
+    pub fn cache_tokens(&self, load: &Load) -> Option<u32> {
         (load.kv_tokens > 0).then(|| load.kv_tokens.max(self.tier_tokens_at(Some(load))))
     }
 
     /// The size of an engine's CPU tier: the setting, or else the engine's report. 0: unknown.
-    pub(crate) fn tier_tokens_at(&self, load: Option<&Load>) -> u32 {
+    pub fn tier_tokens_at(&self, load: Option<&Load>) -> u32 {
         match load {
             Some(load) if self.tier_tokens == 0 => load.tier_tokens,
             _ => self.tier_tokens,
@@ -222,7 +222,7 @@ impl Policy {
     }
 
     /// The engines that the running requests of one engine need, with headroom. Its batch has so many `places`.
-    pub(crate) fn utilization(&self, load: &Load, places: f64) -> f64 {
+    pub fn utilization(&self, load: &Load, places: f64) -> f64 {
         let running = f64::from(load.running);
         let by_batch = share(running / places) / BATCH_SHARE_TARGET;
 

@@ -43,7 +43,7 @@ impl Load {
         1.0 + tokens / (finished + f64::from(running))
     }
 
-    pub(crate) fn requests(&self) -> u64 {
+    pub fn requests(&self) -> u64 {
         u64::from(self.waiting) + u64::from(self.running)
     }
 }

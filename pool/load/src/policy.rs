@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::share::share;
 
+/// Up to this many endpoints are all compared for each request. Larger pools are scraped less often.
+pub const COMPARED_WHOLE_MAX: usize = 64;
+
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
@@ -97,8 +100,13 @@ impl Policy {
         }
     }
 
+    /// The time to move `tokens` between two engines.
+    pub fn transfer_seconds(&self, tokens: f64) -> f64 {
+        tokens / f64::from(self.fetch_rate.max(1))
+    }
+
     /// Clamps every number to its range.
-    pub(crate) fn in_range(&self) -> Self {
+    pub fn in_range(&self) -> Self {
         Self {
             prefill_rate: self.prefill_rate.max(1),
             others_share: share(self.others_share),

@@ -1,7 +1,7 @@
 //! Clamps a ratio to the range from 0 to 1, because engines and operators may give any number.
 
 /// Clamps to 0 to 1. NaN becomes 0.
-pub(crate) fn share(value: f64) -> f64 {
+pub fn share(value: f64) -> f64 {
     if value.is_nan() {
         0.0
     } else {

@@ -6,7 +6,7 @@ use crate::policy::Policy;
 const ATTENTION_TOKENS: f64 = 30_000.0;
 
 /// The work of computing a prompt from token `from` to token `to`, in tokens at a prompt's start.
-pub(crate) fn work(from: f64, to: f64) -> f64 {
+pub fn work(from: f64, to: f64) -> f64 {
     (to - from) * (1.0 + (from + to) / 2.0 / ATTENTION_TOKENS)
 }
 
@@ -19,8 +19,8 @@ pub struct PrefillSpeed {
 
 impl PrefillSpeed {
     /// The time of a shorter prompt is mostly the network and the wait for the engine's next step.
-    pub(crate) const WORK_MIN: f64 = 512.0;
-    pub(crate) const SAMPLES_MAX: f64 = 32.0;
+    pub const WORK_MIN: f64 = 512.0;
+    pub const SAMPLES_MAX: f64 = 32.0;
 
     /// Queues only ever make an engine seem slower, so a sample counts as at most this much slower
     /// than the mean, as a logarithm.
@@ -30,7 +30,7 @@ impl PrefillSpeed {
     /// before it computes would otherwise make caches look worthless.
     const FASTER_MAX: f64 = 10.0;
 
-    pub(crate) fn of(token_seconds: f64, samples: f64) -> Self {
+    pub fn of(token_seconds: f64, samples: f64) -> Self {
         if !token_seconds.is_normal() {
             return Self::default();
         }
@@ -40,19 +40,19 @@ impl PrefillSpeed {
         }
     }
 
-    pub(crate) fn is_measured(&self) -> bool {
+    pub fn is_measured(&self) -> bool {
         self.samples > 0.0
     }
 
     /// Takes the samples that this speed lacks from another source.
     #[must_use]
-    pub(crate) fn completed_by(self, mut other: Self) -> Self {
+    pub fn completed_by(self, mut other: Self) -> Self {
         other.samples = other.samples.min(Self::SAMPLES_MAX - self.samples);
         Self::mean([self, other].into_iter())
     }
 
     #[must_use]
-    pub(crate) fn after(self, work: f64, seconds: f64) -> Self {
+    pub fn after(self, work: f64, seconds: f64) -> Self {
         if work < Self::WORK_MIN || seconds <= 0.0 {
             return self;
         }
@@ -68,7 +68,7 @@ impl PrefillSpeed {
     }
 
     /// The mean of several engines, weighted by their samples.
-    pub(crate) fn mean(speeds: impl Iterator<Item = Self>) -> Self {
+    pub fn mean(speeds: impl Iterator<Item = Self>) -> Self {
         let mut samples = 0.0;
         let mut sum = 0.0;
         for speed in speeds {
@@ -94,7 +94,7 @@ impl PrefillSpeed {
 /// The work that an engine gets through while it has prompts. Unlike [`PrefillSpeed`] it is also learnt
 /// from an engine that always has a queue, but only sums over many prompts mean anything.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct PrefillThroughput {
+pub struct PrefillThroughput {
     work: f64,
     seconds: f64,
 }
@@ -102,7 +102,7 @@ pub(crate) struct PrefillThroughput {
 impl PrefillThroughput {
     /// `seconds` have passed since the first token before, or since the prompt came.
     #[must_use]
-    pub(crate) fn after(self, work: f64, seconds: f64) -> Self {
+    pub fn after(self, work: f64, seconds: f64) -> Self {
         if work < PrefillSpeed::WORK_MIN {
             return self;
         }
@@ -115,7 +115,7 @@ impl PrefillThroughput {
     }
 
     /// The time per token of [`work`] at several engines; 0 if nothing is known.
-    pub(crate) fn token_seconds(engines: impl Iterator<Item = Self> + Clone) -> f64 {
+    pub fn token_seconds(engines: impl Iterator<Item = Self> + Clone) -> f64 {
         let work: f64 = engines.clone().map(|engine| engine.work).sum();
         let seconds: f64 = engines.map(|engine| engine.seconds).sum();
         seconds / work.max(1.0)
@@ -126,18 +126,18 @@ impl PrefillThroughput {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct DecodeSpeed {
     /// Tokens that the figures stand for; 0: nothing is known.
-    pub(crate) tokens: f64,
+    pub tokens: f64,
     /// The mean inter-token latency.
-    pub(crate) token_seconds: f64,
+    pub token_seconds: f64,
     /// The shortest inter-token latency, which contains no prefill. It grows until it is met again.
-    pub(crate) fastest_seconds: f64,
+    pub fastest_seconds: f64,
     /// Requests that ran at that time.
-    pub(crate) running: f64,
+    pub running: f64,
 }
 
 impl DecodeSpeed {
     /// The window of the moving average. An engine generates this many tokens in a few seconds.
-    pub(crate) const TOKENS_MAX: f64 = 2_000.0;
+    pub const TOKENS_MAX: f64 = 2_000.0;
 
     /// A longer inter-token latency, in seconds, is ignored as implausible.
     const GAP_MAX: f64 = 60.0;
@@ -179,7 +179,7 @@ impl DecodeSpeed {
     }
 
     /// How long the engine takes for a step without prefill, as a multiple of what the settings say.
-    pub(crate) fn slowness(&self, policy: &Policy) -> f64 {
+    pub fn slowness(&self, policy: &Policy) -> f64 {
         let delay_us = self.running * f64::from(policy.sequence_delay_us);
         self.fastest_seconds * 1e6 / (f64::from(policy.step_us) + delay_us).max(1.0)
     }

@@ -14,7 +14,8 @@ mod weights;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{
@@ -22,7 +23,7 @@ use common_engine::{
     KvConnector, ModelList, UserTimeout, WeightsRevision,
 };
 use parking_lot::Mutex;
-use router_discovery::{PoolEndpoint, peer_client};
+use pool_discovery::{PoolEndpoint, peer_client};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -15,9 +15,8 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use common_engine::{Descriptions, EngineDescription, ModelList};
 use hashbrown::HashMap;
+use pool_discovery::PoolView;
 use quick_cache::sync::Cache;
-use router_cost::COMPARED_WHOLE_MAX;
-use router_discovery::PoolView;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -160,7 +159,8 @@ impl Engines {
             }
         }
 
-        let is_large = snapshot.engines.len() + snapshot.prefill.len() > COMPARED_WHOLE_MAX;
+        let is_large =
+            snapshot.engines.len() + snapshot.prefill.len() > pool_load::COMPARED_WHOLE_MAX;
         self.shared.is_large.store(is_large, Relaxed);
         self.same_models.store(None);
         self.snapshot.store(Arc::clone(&snapshot));

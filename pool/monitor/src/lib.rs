@@ -19,6 +19,7 @@
 //! | `model_names` | what a model's name in a request means at an engine |
 //! | `on_demand` | the LoRA adapters that engines load when a request names them |
 //! | `kept_adapters` | the LoRA adapters that engines get when they join or restart |
+//! | `listing` | the pool as operators see it |
 //! | `clusters` | other clusters as engines, and this cluster's load for them |
 
 mod attempt;
@@ -27,6 +28,7 @@ mod engine;
 mod engines;
 mod health;
 mod kept_adapters;
+mod listing;
 mod metrics;
 mod model_names;
 mod on_demand;
@@ -50,6 +52,10 @@ pub use engines::{
 };
 pub use health::{Cause, CauseExplanation, EngineState, HealthTier, Outcome, PromptProfile};
 pub use kept_adapters::AdapterCommandRecord;
+pub use listing::{
+    DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer,
+    PoolListing,
+};
 pub use metrics::{EngineMetricsSample, LocalCacheTotals, ServedTotals, UnusableMetricsReason};
 pub use model_names::{NameAtEngine, SGLANG_DEFAULT_MODEL};
 pub use paths::{ExpectedTransfer, PairWait, Path, PathFault, TransferKind};

@@ -6,8 +6,9 @@ use std::ops::Not;
 
 use common_engine::EngineKind;
 use common_server::finding::Level;
-use router_monitor::EngineState;
 use serde::{Deserialize, Serialize};
+
+use crate::EngineState;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PoolListing {

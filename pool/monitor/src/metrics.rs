@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(crate) use common_engine::RANKS_MAX;
 use common_engine::{CacheSize, EngineKind, KvConnector};
-use router_cost::{Adapters, CapacityLearner, Counters, Load, Policy};
+use pool_load::{Adapters, CapacityLearner, Counters, Load, Policy};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -18,7 +18,8 @@ mod expected_transfer;
 mod findings;
 mod pair_wait;
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::EngineKind;
 use parking_lot::Mutex;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_discovery::{DeletionCost, DeletionCosts};
+use pool_monitor::{Cause, Engine, EngineState, PoolSnapshot};
 use router_decision::stable_hash;
-use router_discovery::{DeletionCost, DeletionCosts};
-use router_monitor::{Cause, Engine, EngineState, PoolSnapshot};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -114,9 +114,9 @@ fn cost_of(
 
 #[cfg(test)]
 mod tests {
-    use router_cost::Load;
-    use router_discovery::{PoolEndpoint, PoolView};
-    use router_monitor::{EngineMetricsSample, Engines, MonitorSettings};
+    use pool_discovery::{PoolEndpoint, PoolView};
+    use pool_load::Load;
+    use pool_monitor::{EngineMetricsSample, Engines, MonitorSettings};
 
     use super::*;
 

@@ -32,8 +32,8 @@ mod memory;
 mod pickers;
 mod without_picker;
 
+use pool_discovery::DrainTarget;
 use proto_model::{DrainId, DrainRecord, Timestamp};
-use router_discovery::DrainTarget;
 
 pub use self::follower::DrainFollower;
 pub use self::without_picker::{PoolLister, drain_routes};

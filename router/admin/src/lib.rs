@@ -4,15 +4,10 @@
 
 mod deletion_costs;
 mod drains;
-mod listing;
 mod metrics;
 mod operators;
 mod pool;
 
 pub use drains::{DrainFollower, PoolLister, drain_routes};
-pub use listing::{
-    DrainAnswer, DrainProgress, EndpointListing, EndpointProblem, ListedLoad, ListedPeer,
-    PoolListing,
-};
 pub use metrics::register_metrics;
 pub use pool::{Administration, AdministrationOutcome, IndexLister, IndexedEngine, PoolAdmin};

@@ -9,9 +9,9 @@ mod picker;
 use std::sync::Arc;
 
 use common_server::metrics::Registry;
-use router_cost::Load;
+use pool_discovery::SourceStatus;
+use pool_load::Load;
 use router_decision::{Decider, Scorers};
-use router_discovery::SourceStatus;
 use tokio::sync::watch;
 
 /// Adds the metrics of a picker's engines, peers, scorers and source of endpoints.

@@ -16,18 +16,18 @@ use axum::routing::{get, post};
 use common_server::access::Caller;
 use common_server::finding::Level;
 use ipnet::IpNet;
+use pool_discovery::{ListedEndpoint, PoolControl, PoolControlError};
+use pool_monitor::{
+    DrainAnswer, EndpointListing, EndpointProblem, Engine, Engines, ListedLoad, ListedPeer,
+    PoolListing, PoolSnapshot,
+};
 use router_decision::Decider;
-use router_discovery::{ListedEndpoint, PoolControl, PoolControlError};
-use router_monitor::{Engine, Engines, PoolSnapshot};
 use serde::Serialize;
 
 pub use self::administer::{Administration, AdministrationOutcome};
 use self::administer::{Administrator, administer};
 pub use self::tiers::{IndexLister, IndexedEngine};
 use crate::drains::DrainFollower;
-use crate::listing::{
-    DrainAnswer, EndpointListing, EndpointProblem, ListedLoad, ListedPeer, PoolListing,
-};
 use crate::operators::{HttpError, PoolEdit, authorize};
 
 /// Lists and changes a picker's pool for operators.

@@ -4,7 +4,8 @@ use std::hint::black_box;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use router_cost::{Candidate, InFlightLoad, Load, Policy, SelectionRequest, select};
+use pool_load::{InFlightLoad, Load, Policy};
+use router_cost::{Candidate, SelectionRequest, select};
 
 const ROUNDS: u64 = 2_000;
 

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::adapters::AdapterAvailability;
-use crate::load::{InFlightLoad, Load};
-use crate::share::share;
+use pool_load::{AdapterAvailability, InFlightLoad, Load, share};
 
 /// One endpoint that may serve the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

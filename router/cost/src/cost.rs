@@ -19,7 +19,7 @@
 //! |---|---|
 //! | a weight that operators set | A field of `Policy` in `policy.rs`, with its default, and its range in `validate` and `in_range`. Then `KVATLAS_WRITE_GOLDEN=1 cargo test -p kvatlas --test architecture` writes it into the docs |
 //! | a fact about the endpoint, such as a label | A field of `Candidate` in `candidate.rs`, whose default costs nothing. Set it in `Comparison::candidates` of `router/decision/src/choose/comparison.rs` |
-//! | a metric of the engine | A field of `Load` in `load.rs`, read in `router/monitor`. Pickers send `Load` to each other in postcard, so raise `FORMAT` in that crate's `sharing.rs` |
+//! | a metric of the engine | A field of `Load` in `load.rs`, read in `pool/monitor`. Pickers send `Load` to each other in postcard, so raise `FORMAT` in that crate's `sharing.rs` |
 //! | a count of the requests in flight | A field of `InFlightLoad` in `load.rs`, kept in `sent.rs`, and divided among a peer's ranks in `cost/peer.rs`. A new field of `SentRequest` also goes into `news.proto` |
 //! | a mean over the pool | A field of `PoolMeans` in `cost/pool_means.rs` |
 //! | a fact about the request | A field of `SelectionRequest` in `select.rs`, copied in [`RequestCostModel::new`] |
@@ -35,15 +35,12 @@ mod popular;
 
 use std::fmt;
 
+use pool_load::{AdapterAvailability, Policy, cache_seconds, share, work};
+
 use self::pool_means::PoolMeans;
 use self::popular::PopularPrefix;
-use crate::adapters::AdapterAvailability;
 use crate::candidate::Candidate;
-use crate::capacity::cache_seconds;
-use crate::policy::Policy;
 use crate::request::SelectionRequest;
-use crate::share::share;
-use crate::speed::work;
 
 /// A second copy of a prefix costs twice: it is computed now, and it evicts another prefix that is
 /// computed again later.

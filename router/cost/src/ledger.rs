@@ -19,12 +19,13 @@ use std::hash::Hash;
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
+use pool_load::{AdapterAvailability, AdapterId, Adapters, InFlightLoad, Load, Policy};
 
 use self::other_parts::OtherPickerRequests;
 use self::own_part::OwnRequests;
 use crate::{
-    AdapterAvailability, AdapterId, Adapters, ConversationHash, ConversationToAdmit, EndpointUsage,
-    InFlightLoad, Load, Policy, PreviousTurn, SentRequest, SentRequestId, SentRequests,
+    ConversationHash, ConversationToAdmit, EndpointUsage, PreviousTurn, SentRequest, SentRequestId,
+    SentRequests,
 };
 
 /// A picker tells the others at once that it has sent a request, but at most once in this time. The pause

@@ -6,14 +6,14 @@ mod wait_limit;
 
 use std::time::Duration;
 
+use pool_load::{Policy, share};
+
 use self::ranking::{RankedCandidate, Ranking};
 pub use self::wait_limit::WaitLimit;
 use crate::candidate::Candidate;
 use crate::cost::{Cost, RequestCostModel, mean, peer};
 use crate::jitter::Jitter;
-use crate::policy::Policy;
 use crate::request::SelectionRequest;
-use crate::share::share;
 
 /// How many candidates' costs a selection reports.
 const COSTS_REPORTED: usize = 8;

@@ -9,16 +9,16 @@ pub(crate) mod work;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::adapters::{AdapterAvailability, AdapterId, Adapters, SentAdapters};
+use pool_load::{
+    AdapterAvailability, AdapterId, Adapters, InFlightLoad, Load, Policy, PrefillSpeed,
+    PrefillThroughput, QueuePrecedence, SentAdapters,
+};
+
 use crate::candidate::{Candidate, PrefixSharing};
-use crate::capacity::QueuePrecedence;
-use crate::load::{InFlightLoad, Load};
-use crate::policy::Policy;
 use crate::sent::conversations::{ContextId, LiveConversations};
 use crate::sent::prefills::{EngineQueueSample, PendingPrefills};
 use crate::sent::priorities::InFlightPriorities;
 use crate::sent::work::{PrefillWorkRates, RecentPrefillWork};
-use crate::speed::{PrefillSpeed, PrefillThroughput};
 
 /// Limits of the timestamps. No usable load sample is older.
 const TIMESTAMPS_MAX: usize = 1024;

@@ -3,9 +3,6 @@
 
 use crate::jitter::Jitter;
 
-/// Up to this many endpoints are all compared.
-pub const COMPARED_WHOLE_MAX: usize = 64;
-
 /// How many endpoints with a prefix of the prompt are compared in a larger pool.
 pub const LONGEST_PREFIXES: usize = 16;
 

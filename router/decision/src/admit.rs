@@ -38,11 +38,15 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use common_openai::{BYTES_PER_TOKEN, BodyDecoder, PromptHashes, Refused};
+use pool_discovery::Strategy;
+use pool_monitor::{Engines, PoolSnapshot, PromptProfile};
+pub(crate) use queue::FullCacheAction;
 use router_cost::{ConversationHash, ConversationToAdmit};
-use router_discovery::Strategy;
-use router_monitor::{Engines, PoolSnapshot, PromptProfile};
+pub(crate) use supply::{EligibleCaches, FreeCapacity, ModelAvailability, Supply};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+pub use waiting::QueuedModel;
+pub(crate) use waiting::WaitingCounts;
 
 use self::connecting::ConnectingFieldRule;
 use self::entry::Entry;
@@ -57,11 +61,6 @@ use crate::updates::{LiveViewTopic, UpdateNotifier};
 use crate::{
     DecisionStats, FlowControlSettings, PickerSettings, QueueOutcome, RouteRequest, Scorers,
 };
-
-pub(crate) use queue::FullCacheAction;
-pub(crate) use supply::{EligibleCaches, FreeCapacity, ModelAvailability, Supply};
-pub use waiting::QueuedModel;
-pub(crate) use waiting::WaitingCounts;
 
 pub(crate) struct Admitter {
     engines: Arc<Engines>,

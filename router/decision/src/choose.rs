@@ -24,9 +24,12 @@ mod ranks;
 
 use std::sync::Arc;
 
+pub(crate) use assignment::{Assignment, ComparedEndpoint};
 use common_openai::{RESERVE, Refused, RefusedKind};
-use router_cost::{ConversationToAdmit, Policy, WaitLimit};
-use router_monitor::{Engine, Path};
+pub(crate) use p2p::shared_p2p_port;
+use pool_load::Policy;
+use pool_monitor::{Engine, Path};
+use router_cost::{ConversationToAdmit, WaitLimit};
 
 use self::comparison::Comparison;
 use self::prefill::DisaggregatedPrefillRules;
@@ -35,9 +38,6 @@ use crate::filter::EligibleEngines;
 use crate::memory::PickerMemory;
 use crate::prefix::ScoredPromptWithEngines;
 use crate::{FetchSettings, P2pSource, PickerSettings};
-
-pub(crate) use assignment::{Assignment, ComparedEndpoint};
-pub(crate) use p2p::shared_p2p_port;
 
 pub(crate) struct Chooser {
     memory: Arc<PickerMemory>,

@@ -17,8 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{RefusedKind, truncated};
-use router_cost::{COMPARED_WHOLE_MAX, Policy};
-use router_monitor::{Engine, ExpectedTransfer, TransferKind};
+use pool_load::{COMPARED_WHOLE_MAX, Policy};
+use pool_monitor::{Engine, ExpectedTransfer, TransferKind};
+pub(crate) use report::RefusedRequestSummary;
+pub(crate) use requester::Requester;
 
 use self::engine_request::{EngineRequestEdits, EngineRequestRules};
 use self::routes::RouteRecorder;
@@ -34,9 +36,6 @@ use crate::{
     ClusterHop, DecisionStats, KvTransferPlan, ObjectiveOutcome, P2pSource, PickerSettings,
     Prefill, Routed, Scorers, stable_hash,
 };
-
-pub(crate) use report::RefusedRequestSummary;
-pub(crate) use requester::Requester;
 
 pub(crate) struct Committer {
     scorers: Arc<Scorers>,

@@ -9,18 +9,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common_openai::{Refused, RefusedKind};
-use router_monitor::PickerSideClusterLoad;
-
-use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
-
 pub use cluster_hop::{
     ClusterHop, ISOLATION_HEADER, ISOLATION_NO_TENANT, ISOLATION_TENANT, LIMITED_HEADER,
 };
+use common_openai::{Refused, RefusedKind};
+use pool_monitor::PickerSideClusterLoad;
 pub(crate) use routed::host_of;
 pub use routed::{
     KvTransferPlan, P2pSource, PREFILL_HEADER, RANK_HEADER, RANK_HEADERS, Routed, SOURCE_HEADER,
 };
+
+use crate::{FatalRequests, KnownClient, OtherPickerQueryClient, RouteRequest, ScoreError};
 
 #[async_trait]
 pub trait Decide: Send + Sync + 'static {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pool_discovery::{Departure, PoolView};
 use proto_api::v1::RemoveEndpointRequest;
-use router_discovery::{Departure, PoolView};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -21,8 +21,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{Refused, RefusedKind};
-use router_cost::{ConversationHash, Policy};
-use router_monitor::{Engine, Engines};
+pub use names::{engines_for_unread_name, has_several_models, unlisted_model};
+pub use p2p_sources::EngineConversationTotals;
+pub(crate) use p2p_sources::{can_fetch, can_serve};
+use pool_load::Policy;
+use pool_monitor::{Engine, Engines};
+use router_cost::ConversationHash;
+pub(crate) use rules::keep_best;
+pub(crate) use shortlist::{EligibleEngines, Shortlist};
 use tokio::time::{Instant, timeout};
 
 use self::absent_models::AbsentModels;
@@ -36,12 +42,6 @@ use crate::memory::PickerMemory;
 use crate::memory::multimodal::MultimodalItemIds;
 use crate::refusals::{model_at_peer, model_away, model_unlisted, no_endpoint};
 use crate::request::Requirements;
-
-pub use names::{engines_for_unread_name, has_several_models, unlisted_model};
-pub use p2p_sources::EngineConversationTotals;
-pub(crate) use p2p_sources::{can_fetch, can_serve};
-pub(crate) use rules::keep_best;
-pub(crate) use shortlist::{EligibleEngines, Shortlist};
 
 pub(crate) struct Filter {
     engines: Arc<Engines>,

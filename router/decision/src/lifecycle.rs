@@ -16,7 +16,11 @@ mod summary;
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, ExpectedTransfer, PromptProfile};
+pub use common_openai::End;
+pub use observer::{RequestEvent, ResponseObserver, RoutingExplanation};
+use pool_monitor::{Attempt, Engine, ExpectedTransfer, PromptProfile};
+pub use prefill::{Prefill, can_transfer, needs_prefill};
+pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 use tokio::time::Instant;
 
 use crate::memory::in_flight::InFlightGuard;
@@ -25,11 +29,6 @@ use crate::memory::tenants::TenantPermit;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::{DecisionMode, DecisionStats, Scorers};
-
-pub use common_openai::End;
-pub use observer::{RequestEvent, ResponseObserver, RoutingExplanation};
-pub use prefill::{Prefill, can_transfer, needs_prefill};
-pub(crate) use prefill::{PrefillPrompt, is_sglang, prefill_attempt};
 
 /// What a decision hands over when it has committed a request to an engine.
 pub(crate) struct CommittedRequest {

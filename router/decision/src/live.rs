@@ -32,11 +32,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use backlogs::Backlogs;
 use common_live::{PeerPickerEvent, PickerUpdateExchange, ReceivedUpdate};
 use common_server::metrics::Gauge;
+pub use picker_queries::OtherPickerQueryClient;
+use pool_monitor::{Engines, EnginesByHashKey};
 use proto_api::v1::PickerNews;
 use router_cost::{UPDATE_INTERVAL, URGENT_UPDATE_PAUSE};
-use router_monitor::{Engines, EnginesByHashKey};
 use tokio::time::{Instant, sleep_until};
 
 use self::adapters::AdaptersTopic;
@@ -52,9 +54,6 @@ use crate::memory::multimodal::MultimodalItemLocations;
 use crate::memory::prefixes::PrefixMemory;
 use crate::updates::{LiveViewTopic, UpdateNotifier, UpdateOrigin};
 use crate::{PickerSettings, Scorers, stable_hash};
-
-pub(crate) use backlogs::Backlogs;
-pub use picker_queries::OtherPickerQueryClient;
 
 /// A picker without others only follows its pool's name, and discards its updates.
 const INTERVAL_ALONE: Duration = Duration::from_millis(100);

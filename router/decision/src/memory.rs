@@ -13,12 +13,13 @@ pub(crate) mod saved_prompts;
 pub(crate) mod tenants;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
+use pool_load::AdapterId;
+use pool_monitor::EngineId;
 use quick_cache::unsync::Cache;
-use router_cost::AdapterId;
-use router_monitor::EngineId;
 
 use self::fatal::FatalRequests;
 use self::in_flight::InFlightTracker;

@@ -10,8 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use router_cost::{EngineGroupDemand, PickerBacklog};
-use router_monitor::{Engine, PoolSnapshot};
+use pool_load::PickerBacklog;
+use pool_monitor::{Engine, PoolSnapshot};
+use router_cost::EngineGroupDemand;
 
 use crate::filter::Filter;
 use crate::live::Backlogs;

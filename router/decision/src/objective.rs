@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use common_openai::{ApiPath, Refused, RefusedKind};
-use router_discovery::HOP_HEADER;
+use pool_discovery::HOP_HEADER;
 use tokio::time::Instant;
 
 use crate::{PickerSettings, RouteRequest};

@@ -16,13 +16,16 @@ mod scored;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_openai::Refused;
+pub(crate) use holdings::Holdings;
 use parking_lot::Mutex;
-use router_discovery::Strategy;
-use router_monitor::Engines;
+use pool_discovery::Strategy;
+use pool_monitor::Engines;
+pub(crate) use scored::ScoredPrompt;
 
 use self::names::EngineNames;
 use self::query::Query;
@@ -31,9 +34,6 @@ use crate::filter::{EligibleEngines, Shortlist};
 use crate::memory::PickerMemory;
 use crate::request::BodyParseDepth;
 use crate::{DecisionMode, DecisionStats, PickerSettings, Scorers};
-
-pub(crate) use holdings::Holdings;
-pub(crate) use scored::ScoredPrompt;
 
 /// Engines announce their first blocks after their first requests. If this many have brought no
 /// event, the engines send none, and the scorer is skipped. The matches stay the same, because its estimated

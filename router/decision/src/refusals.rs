@@ -1,8 +1,8 @@
 //! The refusals that several steps or front ends give, so that each has one wording.
 
 use common_openai::{Refused, RefusedKind, truncated};
-use router_discovery::PoolView;
-use router_monitor::Engine;
+use pool_discovery::PoolView;
+use pool_monitor::Engine;
 
 pub(crate) fn no_endpoint(view: &PoolView) -> Refused {
     let message = if !view.endpoints.is_empty() {

@@ -18,18 +18,17 @@ use common_openai::{
     ApiPath, BodyDecoder, BodyFields, BodyMemberName, BodyText, MULTIMODAL_ITEM_BYTES, Refused,
     RefusedKind, TransferBodyBuilder, is_encoded, is_steering, parse_body, plain_path, text_bytes,
 };
-use router_discovery::PoolView;
-use serde::Deserialize;
-use tokio::time::Instant;
-
-use self::model::{ResolvedModel, model_rules_matter, resolve};
-
 pub use mixed_adapters::{TENANT_SALT_PREFIX, TENANT_WIDE_SALT_END};
+use pool_discovery::PoolView;
 pub(crate) use requirements::Purpose;
 pub use requirements::{REGIONS_HEADER, Requirements};
 pub use route_request::{ApiKeyRequestLimit, ClientOrigin, KnownClient, RouteRequest, TokenPrompt};
+use serde::Deserialize;
 pub(crate) use subset::AddressSet;
 pub use subset::{Subset, SubsetEntry, allowed};
+use tokio::time::Instant;
+
+use self::model::{ResolvedModel, model_rules_matter, resolve};
 
 /// The last parts of the paths that need only the engine's tokenizer.
 const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "count_tokens", "render"];

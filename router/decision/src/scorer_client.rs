@@ -20,28 +20,26 @@ mod recorder;
 mod reporter;
 mod throttle;
 
-pub use api::{ScorerApi, ScorerRequest};
-pub(crate) use reporter::DecisionReport;
-pub use reporter::REPORT_INTERVAL;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use api::{ScorerApi, ScorerRequest};
+use call::Call;
 use common_live::{LiveViewMember, ScorerAddresses};
+use hedging::{Hedging, LatencyByPromptSize};
+use node::ScorerNode;
+use pool::ScorerPool;
 use proto_api::{Failure, FallbackReason, v1};
+use recorder::QueuedRouteRecord;
+pub(crate) use reporter::DecisionReport;
+pub use reporter::REPORT_INTERVAL;
+use reporter::UnsentReports;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::{PickerSettings, ScorerStats};
-
-use call::Call;
-use hedging::{Hedging, LatencyByPromptSize};
-use node::ScorerNode;
-use pool::ScorerPool;
-use recorder::QueuedRouteRecord;
-use reporter::UnsentReports;
 
 const REMOVAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -16,14 +16,13 @@ use common_server::config::{
     HumanDuration, ListenAddress, ValidationErrors, host_port, human_duration,
 };
 use common_server::tls::ClientTlsPaths;
-use ipnet::IpNet;
-use router_cost::Policy;
-use router_discovery::{EndpointError, PeerSettings, PoolGroup, Rewrites, UnresolvedEndpoint};
-use router_monitor::MonitorSettings;
-use serde::{Deserialize, Serialize};
-
 pub use fetch::FetchSettings;
 pub use flow_control::FlowControlSettings;
+use ipnet::IpNet;
+use pool_discovery::{EndpointError, PeerSettings, PoolGroup, Rewrites, UnresolvedEndpoint};
+use pool_load::Policy;
+use pool_monitor::MonitorSettings;
+use serde::{Deserialize, Serialize};
 pub use serve::ServeSettings;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

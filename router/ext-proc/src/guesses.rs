@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::Usage;
+use pool_monitor::{Engine, Outcome};
 use router_decision::{End, RequestEvent, ResponseObserver};
-use router_monitor::{Engine, Outcome};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::stream::{Event, MODE_FULL_DUPLEX_STREAMED};

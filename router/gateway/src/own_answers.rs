@@ -10,7 +10,7 @@ use common_openai::{RefusalResponse, Refused};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
-use router_monitor::GATEWAYS_HEADER;
+use pool_monitor::GATEWAYS_HEADER;
 use serde_json::Value;
 
 use crate::access_log::AccessLine;

@@ -12,11 +12,11 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
+use pool_monitor::AllowedClusters;
 use router_decision::{
     BodyHash, KnownClient, PREFILL_HEADER, RANK_HEADERS, RouteRequest, SOURCE_HEADER, Subset,
     reads_header,
 };
-use router_monitor::AllowedClusters;
 use tokio::time::Instant;
 
 use crate::early_head::EarlyResponseHeadSlot;

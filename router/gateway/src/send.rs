@@ -20,25 +20,25 @@ use std::mem::take;
 use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind, ResponseFault};
+use connection::EngineError;
+use peers::origin_of;
+use pool_monitor::{Attempt, Engine, EngineId, HealthTier};
+use retry_policy::{
+    AttemptHealthVerdict, AttemptPath, AttemptPlan, AttemptReport, Destination, Failure, PathSide,
+    REACHED_MAX, Refusal, ReplySummary, RequestRetryConstraints, RetryAction, RetryPolicy,
+};
 use router_decision::{
     AllowedAttempt, KvTransferPlan, RANK_HEADER, REWRITE_HEADER, RequestEvent, Routed, no_prefill,
 };
-use router_monitor::{Attempt, Engine, EngineId, HealthTier};
+use suspects::Suspects;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+use upstream::EngineAnswer;
 
 use crate::gateway::Gateway;
 use crate::reach::{Reach, forbids_retry};
 use crate::request::{EngineRequest, RequestEdits};
 use crate::subset::{allows, unread_model};
-use connection::EngineError;
-use peers::origin_of;
-use retry_policy::{
-    AttemptHealthVerdict, AttemptPath, AttemptPlan, AttemptReport, Destination, Failure, PathSide,
-    REACHED_MAX, Refusal, ReplySummary, RequestRetryConstraints, RetryAction, RetryPolicy,
-};
-use suspects::Suspects;
-use upstream::EngineAnswer;
 
 type Answered = Result<EngineAnswer, EngineError>;
 

@@ -9,15 +9,15 @@ pub(crate) mod stored;
 use std::sync::Arc;
 
 use common_openai::{ApiPath, Refused, RefusedKind, SteeringFields, names_model, truncated};
+pub(crate) use named_model::unread_model;
+use named_model::{lora_path, models_beside_json};
+use pool_monitor::{Engine, EngineId, PoolSnapshot};
 use router_decision::{Subset, SubsetEntry, engines_for_unread_name, model_away, unknown_model};
-use router_monitor::{Engine, EngineId, PoolSnapshot};
 use tokio::time::Instant;
 
 use crate::admit::key_line::AllowedModels;
 use crate::gateway::Gateway;
 use crate::request::EngineRequest;
-pub(crate) use named_model::unread_model;
-use named_model::{lora_path, models_beside_json};
 
 impl Gateway {
     /// The engines that may serve the request. The list is empty if all may. `object_engine` has the

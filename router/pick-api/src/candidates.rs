@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use common_server::dns::LOOKUP_INTERVAL;
 use hashbrown::HashMap;
+use pool_discovery::{PoolControl, PoolView, UnknownCandidatePolicy};
+use pool_monitor::{Cause, Engine, Engines};
 use proto_api::{Candidate, Failure, limits};
 use router_decision::{Subset, SubsetEntry};
-use router_discovery::{PoolControl, PoolView, UnknownCandidatePolicy};
-use router_monitor::{Cause, Engine, Engines};
 use tokio::time::{Instant, timeout};
 
 use crate::at_most;

@@ -2,10 +2,10 @@
 //! and has no API key for a peer cluster, so `Pick` returns only this cluster's engines.
 
 use common_openai::truncated;
+use pool_discovery::is_region;
+use pool_monitor::AllowedClusters;
 use proto_api::{Failure, FailureKind, limits};
 use router_decision::{REGIONS_HEADER, Routed, model_at_peer};
-use router_discovery::is_region;
-use router_monitor::AllowedClusters;
 
 use crate::{PickHandler, at_most, invalid};
 

@@ -21,9 +21,9 @@ use std::sync::Arc;
 
 use common_server::metrics::Registry;
 use futures::future::BoxFuture;
+use pool_discovery::{PoolControl, UnknownCandidatePolicy};
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::Decider;
-use router_discovery::{PoolControl, UnknownCandidatePolicy};
 use tokio::sync::Semaphore;
 
 use crate::candidates::{CandidateResolver, ResolvedCandidates};

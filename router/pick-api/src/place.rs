@@ -2,12 +2,12 @@
 
 use common_openai::RefusedKind;
 use common_server::failed_calls::{CallKind, note_counted};
+use pool_monitor::Engine;
 use proto_api::{Failure, v1};
 use router_decision::{
     Decide, KvTransferPlan, P2pSource, Prefill, RANK_HEADER, RequestEvent, Routed, Subset,
     SubsetEntry, allowed, needs_prefill,
 };
-use router_monitor::Engine;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::candidates::ResolvedCandidates;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_openai::{Headers, parse_body, with_member};
+use pool_discovery::HOP_HEADER;
+use pool_monitor::{AllowedClusters, PoolSnapshot};
 use proto_api::v1::pick_request::Input;
 use proto_api::{Failure, MisplacedInputError, json_in_utf8, limits, v1};
 use router_decision::{
     ClientOrigin, KnownClient, RouteRequest, Subset, TenantHash, TokenPrompt, allowed,
     has_several_models, stable_hash,
 };
-use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, PoolSnapshot};
 use serde_json::json;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use common_openai::{ResponseFault, Usage};
 use common_server::metrics::{Counter, Gauge, Registry};
 use hashbrown::HashMap;
+use pool_monitor::{Cause, Engine};
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{End, Prefill, RequestEvent, ResponseObserver};
-use router_monitor::{Cause, Engine};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 

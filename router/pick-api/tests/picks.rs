@@ -6,14 +6,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use common_engine::ModelList;
 use futures::FutureExt;
+use pool_discovery::{
+    Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
+};
+use pool_monitor::{AdapterCommandRecord, Engines, MonitorSettings};
 use proto_api::v1::pick_report::Event;
 use proto_api::v1::pick_request::Input;
 use proto_api::{FailureKind, v1};
 use router_decision::{Decider, PickerSettings, Scorers};
-use router_discovery::{
-    Discovery, PeerSettings, PoolControl, PoolEndpoint, PoolView, Strategy, SystemResolver,
-};
-use router_monitor::{AdapterCommandRecord, Engines, MonitorSettings};
 use router_pick_api::{PICK_CHOICES, PickHandler, PickRights};
 use tokio::time::sleep;
 
@@ -494,7 +494,7 @@ async fn pick_without_a_model_is_refused_in_a_pool_with_several() {
     assert_eq!(failure.kind, FailureKind::InvalidArgument);
 }
 
-fn list(engine: &router_monitor::Engine, model: &str, owner: &str) {
+fn list(engine: &pool_monitor::Engine, model: &str, owner: &str) {
     let list = format!(r#"{{"data": [{{"id": "{model}", "owned_by": "{owner}"}}]}}"#);
     engine.listed(ModelList::read(list.as_bytes()).unwrap());
 }

@@ -9,10 +9,10 @@ use common_server::config::{decode_text_lossily, entries, read_bounded, read_tex
 use common_server::finding::with_causes;
 use common_server::tls::{TlsSettingNames, crypto_provider, system_authorities};
 use futures::future::BoxFuture;
+use pool_monitor::PoolListing;
 use proto_api::v1::index_client::IndexClient;
 use proto_api::v1::scorer_client::ScorerClient;
 use proto_api::v1::{EndpointInfo, ListEndpointsRequest};
-use router_admin::PoolListing;
 use services_config::Config;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;

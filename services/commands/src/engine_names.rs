@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
+use pool_monitor::PoolListing;
 use proto_api::v1::Decision;
-use router_admin::PoolListing;
 
 use crate::cli::ConnectionArgs;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use router_admin::DrainAnswer;
+use pool_monitor::DrainAnswer;
 use services_config::{Config, ConfigArgs, Role};
 
 use crate::addresses::{configured_urls, first_listening, is_listening, url_with_port};

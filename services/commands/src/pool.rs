@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use router_admin::{EndpointListing, ListedPeer, PoolListing};
+use pool_monitor::{EndpointListing, ListedPeer, PoolListing};
 use services_overview::AnswerScope;
 
 use crate::cli::{ConnectionArgs, PoolAction, PoolArgs};

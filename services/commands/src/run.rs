@@ -27,7 +27,7 @@ pub fn run_client_command(mut command: ClientCommand) -> LocalBoxFuture<'static,
             ClientCommand::Endpoints(args) => endpoints::run(args).await.map(succeeded),
             ClientCommand::Pool(args) => pool::run(args).await,
             ClientCommand::FillSecret { name, seed } => {
-                let filled = router_discovery::fill_secret(name, seed).await;
+                let filled = pool_discovery::fill_secret(name, seed).await;
                 filled.map(succeeded).map_err(anyhow::Error::msg)
             }
             ClientCommand::Sleep { seconds } => {

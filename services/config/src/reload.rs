@@ -17,7 +17,7 @@ use common_server::config::{MAX_FILE_BYTES, Sources, entries, from_home, read_te
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use common_server::reload::{RELOAD_INTERVAL, ReloadTimer, ReloadTrigger};
 use futures::future::BoxFuture;
-use router_discovery::PoolView;
+use pool_discovery::PoolView;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};

@@ -14,10 +14,12 @@ pub(crate) mod epp;
 mod freed_memory;
 pub(crate) mod gateway;
 pub(crate) mod ingestor;
+mod no_picker;
 mod open_files;
 mod open_store;
 mod overview;
 mod picker;
+mod pool;
 mod process;
 pub(crate) mod scorer;
 pub(crate) mod standalone;
@@ -25,9 +27,8 @@ pub(crate) mod store;
 mod warm_up;
 
 use anyhow::Result;
-use services_config::Config;
-
 pub(crate) use process::{Process, ReloadedConfigReceiver, run, tune_system};
+use services_config::Config;
 
 /// Without configured scorers, a gateway's process also runs a scorer, a store and an ingestor.
 pub(crate) async fn start_gateway(config: &Config, process: &mut Process) -> Result<()> {

@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use common_server::finding::{Finding, Level, some_names};
 use indexer_ingest::IngestReport;
+use pool_monitor::PoolListing;
 use proto_api::v1::{EndpointInfo, ReplicaState, StatsResponse};
-use router_admin::PoolListing;
 
 use self::cause::MissingEventsCause;
 pub(crate) use self::cause::START_WITH_EVENTS;

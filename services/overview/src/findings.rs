@@ -27,8 +27,8 @@ use std::time::UNIX_EPOCH;
 use common_server::admin::UnmetReadinessCondition;
 use common_server::finding::{Finding, FindingKind, Level, put_causes_first};
 use indexer_ingest::IngestReport;
+use pool_monitor::PoolListing;
 use proto_api::v1::{EndpointInfo, PeerStats, ReplicaState, StatsResponse};
-use router_admin::PoolListing;
 use scorer_server::SharedTierSettings;
 
 pub(crate) use self::failing_calls::FailingCallsCheck;

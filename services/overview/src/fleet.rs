@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
+use pool_monitor::EndpointListing;
 use proto_api::Candidate;
 use proto_api::v1::EndpointInfo;
-use router_admin::EndpointListing;
 use scorer_analytics::history::{History, SeriesScope, UpAndTotalEngines, WaitingRunningCounts};
 use serde::Serialize;
 

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use common_engine::{names_in_events, tokens_in_blocks};
+use pool_monitor::PoolListing;
 use proto_api::v1::{EndpointInfo, LearningPhase};
-use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
 
 use crate::names::publisher_name;

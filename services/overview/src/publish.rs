@@ -5,7 +5,7 @@ use std::sync::Arc;
 use common_live::LiveViewMember;
 use common_server::drain::RoleTasks;
 use futures::future::join;
-use router_monitor::Engines;
+use pool_monitor::Engines;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::cluster::{

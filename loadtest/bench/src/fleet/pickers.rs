@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_live::LiveViewHub;
+use pool_discovery::Strategy;
+use pool_monitor::{EngineMetricsSample, Engines};
 use router_decision::{Decider, ModelNeed, PickerSettings, Scorers};
-use router_discovery::Strategy;
-use router_monitor::{EngineMetricsSample, Engines};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use router_discovery::{
+use pool_discovery::{
     Discovery, ListedBy, PeerSettings, PoolControl, PoolControlError, PoolEndpoint, PoolView,
     Resolver,
 };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use common_server::config::yaml;
-use router_discovery::{FileSettings, Strategy, follow_files, watched_resources};
+use pool_discovery::{FileSettings, Strategy, follow_files, watched_resources};
 use serde_json::Value;
 
 fn folder() -> PathBuf {

@@ -8,7 +8,7 @@ mod unsteady;
 use std::sync::Arc;
 
 use folder::{Folder, manifest};
-use router_discovery::{
+use pool_discovery::{
     Criticality, DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, ModelRoutingRule,
     PoolEndpoint, PoolView, Strategy, TargetModel, follow_files,
 };

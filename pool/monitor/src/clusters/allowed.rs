@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use router_discovery::is_region;
+use pool_discovery::is_region;
 
 use crate::Engine;
 

@@ -6,12 +6,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::take;
 
 use common_engine::EngineKind;
-use router_cost::{EngineCapacity, Load};
+use pool_load::{EngineCapacity, Load};
 use serde::{Deserialize, Serialize};
 
 use crate::Engine;
 
-/// What a gateway answers at [`LOAD_PATH`](router_discovery::LOAD_PATH). Other versions read it, so fields are
+/// What a gateway answers at [`LOAD_PATH`](pool_discovery::LOAD_PATH). Other versions read it, so fields are
 /// only added.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterLoad {

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use router_cost::{EngineCapacity, PickerBacklog, Policy};
+use pool_load::{EngineCapacity, PickerBacklog, Policy};
 
 use crate::{
     ClusterLoad, Engine, EngineId, EngineMetricsSample, Engines, HealthTier, MeanLoad, PoolSnapshot,

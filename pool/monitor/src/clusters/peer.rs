@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -12,7 +13,7 @@ use common_engine::{EngineApiKey, EngineCallError, EngineResponse, ModelList};
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level, with_causes};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
-use router_discovery::{LOAD_PATH, PeerSettings};
+use pool_discovery::{LOAD_PATH, PeerSettings};
 use tokio::time::{Instant, sleep};
 
 use crate::health::{Health, SILENT_AFTER};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use common_engine::is_transient;
 use http::StatusCode;
-use router_discovery::PoolEndpoint;
+use pool_discovery::PoolEndpoint;
 
 use crate::{Cause, Engine, HealthTier};
 

@@ -62,7 +62,7 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
-    use router_cost::Load;
+    use pool_load::Load;
 
     use super::*;
 

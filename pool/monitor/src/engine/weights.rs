@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
 use common_engine::{WeightsMatch, WeightsRevision};
-use router_discovery::PoolEndpoint;
+use pool_discovery::PoolEndpoint;
 use serde::Deserialize;
 
 use super::{Engine, ObservedEngineProcess};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
-use router_discovery::{PoolEndpoint, PoolView, UniqueEndpointKey};
+use pool_discovery::{PoolEndpoint, PoolView, UniqueEndpointKey};
 
 use super::SharedPoolState;
 use crate::{Engine, EngineId};

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use router_cost::{AdapterId, Adapters};
+use pool_load::{AdapterId, Adapters};
 
 use super::RANKS_MAX;
-
 use super::adapter_series::mean_of_servers;
 use super::series::{labels, number};
 

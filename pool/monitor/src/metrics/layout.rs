@@ -1,7 +1,7 @@
 //! Scales the gauges that cover only a part of an engine, as its [`MetricsLayout`] says.
 
 use common_engine::MetricsLayout;
-use router_cost::Load;
+use pool_load::Load;
 
 use super::EngineMetricsSample;
 

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use router_cost::Load;
+use pool_load::Load;
 use serde::Deserialize;
 
 use super::EngineMetricsSample;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use common_engine::{ConnectorsSeenInMetrics, EngineKind, MetricNames, is_hybrid_cache_metric};
-use router_cost::{Counters, Load};
+use pool_load::{Counters, Load};
 use tokio::time::Instant;
 
 use super::capacity::Capacity;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use router_cost::{InFlightLoad, Load, Policy};
+use pool_load::{InFlightLoad, Load, Policy};
 use tokio::time::{Instant, sleep};
 
 use crate::{Engine, EngineId, EngineMetricsSample, Engines};

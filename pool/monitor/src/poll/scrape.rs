@@ -10,7 +10,7 @@ use std::time::Duration;
 use common_engine::{EngineApiKey, EngineClient, EngineKind, EngineLocation, MetricsLayout};
 use common_server::backoff::Backoff;
 use http::StatusCode;
-use router_cost::Load;
+use pool_load::Load;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::{self, RankLoads, ScrapeError};
@@ -320,7 +320,7 @@ mod tests {
     use std::sync::Arc;
 
     use parking_lot::Mutex;
-    use router_cost::{InFlightLoad, Load, Policy};
+    use pool_load::{InFlightLoad, Load, Policy};
 
     use super::*;
     use crate::poll::ScrapePace;

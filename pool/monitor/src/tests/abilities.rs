@@ -6,7 +6,7 @@ use std::time::Duration;
 use common_engine::{Bytes, EngineApiKey, KvConnector, TransferRole};
 use http::{HeaderValue, Request};
 use loadtest_scripted_engine::{Answer, TestEngine};
-use router_discovery::{PoolEndpoint, PoolView};
+use pool_discovery::{PoolEndpoint, PoolView};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use common_engine::{EngineIdentity, EngineKind, ModelList, RankHeaderApiGroup, TransferRole};
-use router_cost::Load;
-use router_discovery::{PoolEndpoint, PoolView};
+use pool_discovery::{PoolEndpoint, PoolView};
+use pool_load::Load;
 use tokio::sync::watch;
 
 use crate::{EngineMetricsSample, Engines, MonitorSettings};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use loadtest_scripted_engine::{Answer, TestEngine};
-use router_cost::{AdapterAvailability, AdapterId, SentRequests};
+use pool_load::{AdapterAvailability, AdapterId, SentAdapters};
 
 use super::engine::{until, vllm};
 use super::polls::{Pool, quick};
@@ -154,7 +154,7 @@ async fn many_stale_lora_series_hide_no_other_metric() {
     until("the load", || pool.load(&engine.address).is_some()).await;
 
     let sample = pool.engines.current().engines[0].last_load().unwrap();
-    let state = SentRequests::default().adapter(AdapterId::of(b"newest"), &sample.adapters);
+    let state = SentAdapters::default().state(AdapterId::of(b"newest"), &sample.adapters);
     assert_eq!((sample.load.waiting, sample.load.kv_tokens), (3, 64));
     assert_eq!(state, AdapterAvailability::Ready);
 }

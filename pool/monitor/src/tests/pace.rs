@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use router_cost::{InFlightLoad, Load, Policy};
+use pool_load::{InFlightLoad, Load, Policy};
 use tokio::time::Instant;
 
 use super::polls::unasked;

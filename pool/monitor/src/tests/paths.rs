@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::{EngineKind, KvConnector, ModelList};
-use router_cost::Load;
-use router_discovery::{PoolEndpoint, PoolView};
+use pool_discovery::{PoolEndpoint, PoolView};
+use pool_load::Load;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use common_engine::{EngineApiKey, EngineKind, ModelList};
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
-use router_cost::{InFlightLoad, Load, Policy};
-use router_discovery::{PoolEndpoint, PoolView};
+use pool_discovery::{PoolEndpoint, PoolView};
+use pool_load::{InFlightLoad, Load, Policy};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use router_discovery::{
+use pool_discovery::{
     Discovery, PoolControl, PoolEndpoint, PoolView, SystemResolver, follow_several,
 };
 use tokio::sync::{mpsc, watch};

@@ -1,7 +1,8 @@
 //! The number of an engine's ranks follows `/scale_elastic_ep`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
 
 use loadtest_scripted_engine::{Answer, ReceivedRequest, TestEngine};
 use serde_json::{Map, Value, json};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use common_engine::EngineIdentity;
 use futures::FutureExt;
 use loadtest_scripted_engine::{Answer, TestEngine};
-use router_cost::Load;
+use pool_load::Load;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

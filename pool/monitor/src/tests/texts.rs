@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use router_cost::{AdapterAvailability, AdapterId, SentRequests};
+use pool_load::{AdapterAvailability, AdapterId, SentAdapters};
 use tokio::time::Instant;
 
 use super::engine::vllm;
@@ -325,8 +325,8 @@ fn the_adapters_that_ran_last_are_on_the_gpu() {
         };
         let lines: String = series.iter().map(line).collect();
         let adapters = read(vllm(0, 1, 0.1) + &lines).unwrap().adapters;
-        let sent = SentRequests::default();
-        [b"a", b"b", b"c"].map(|name| sent.adapter(AdapterId::of(name), &adapters))
+        let sent = SentAdapters::default();
+        [b"a", b"b", b"c"].map(|name| sent.state(AdapterId::of(name), &adapters))
     };
 
     assert_eq!(states(&[]), [Absent; 3]);

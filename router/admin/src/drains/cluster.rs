@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use common_live::{DrainUpdatesByScorer, LiveViewMember};
 use parking_lot::Mutex;
+use pool_discovery::DrainTarget;
+use pool_monitor::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainChange, DrainId, DrainRecord, RouteRecorded};
-use router_discovery::DrainTarget;
 use tokio::time::{Instant, timeout};
 
 use super::known_set::LatestDrainSet;
 use super::pickers::PickerDrainReports;
 use super::{PoolDrain, PoolName};
-use crate::listing::{DrainAnswer, DrainProgress, EndpointListing, PoolListing};
 
 /// How long a command waits until the pickers have applied its change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);

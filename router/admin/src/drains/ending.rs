@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use router_discovery::DrainedEnginePresence;
+use pool_discovery::DrainedEnginePresence;
 use tokio::time::Instant;
 
 /// How long a picker that has never listed the engine waits before it takes the engine for gone. The

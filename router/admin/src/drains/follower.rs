@@ -10,11 +10,11 @@ use common_live::{LiveViewMember, ScorerLinkState};
 use common_server::audit::AUDIT;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use pool_discovery::{DrainObservation, ListedEndpoint, PoolControl};
+use pool_monitor::{Engine, Engines, PoolSnapshot};
 use proto_api::v1::{self, PickerPresence};
 use proto_model::{DrainId, DrainRecord};
 use router_decision::Decider;
-use router_discovery::{DrainObservation, ListedEndpoint, PoolControl};
-use router_monitor::{Engine, Engines, PoolSnapshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterDrains;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use common_live::DrainUpdatesByScorer;
 use proto_api::v1::{AppliedDrain, PickerPresence, ReportingPicker};
-
 use proto_model::DrainId;
 
 use super::{PoolDrain, PoolName};

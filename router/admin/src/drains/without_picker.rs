@@ -13,12 +13,12 @@ use common_live::LiveViewMember;
 use common_server::access::Caller;
 use futures::future::BoxFuture;
 use ipnet::IpNet;
+use pool_discovery::DrainTarget;
+use pool_monitor::{DrainAnswer, EndpointListing, PoolListing};
 use proto_model::DrainedEndpoint;
-use router_discovery::DrainTarget;
 
 use super::cluster::ClusterDrains;
 use super::{PoolDrain, PoolName, stays_drained};
-use crate::listing::{DrainAnswer, EndpointListing, PoolListing};
 use crate::operators::{HttpError, PoolEdit, authorize};
 
 const ONLY_AT_PICKER: &str = "this process has no pool of its own. It drains an endpoint for all \

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use common_server::metrics::{Scrape, label_value};
-use router_cost::Load;
-use router_monitor::{EngineState, PoolSnapshot};
+use pool_load::Load;
+use pool_monitor::{EngineState, PoolSnapshot};
 
 use super::mean;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common_server::metrics::{Scrape, ScrapedMetric};
-use router_monitor::{Engine, Peer, PoolSnapshot};
+use pool_monitor::{Engine, Peer, PoolSnapshot};
 
 /// A counter is the sum over a peer's gateways, and a gauge is their maximum.
 pub(super) fn read(scrape: &mut Scrape, snapshot: &PoolSnapshot) {

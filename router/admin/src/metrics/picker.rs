@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use common_server::metrics::Scrape;
+use pool_discovery::SourceStatus;
+use pool_monitor::{EngineState, Engines, PoolSnapshot, ScrapeStats};
 use router_decision::Scorers;
-use router_discovery::SourceStatus;
-use router_monitor::{EngineState, Engines, PoolSnapshot, ScrapeStats};
 
 use super::mean;
 

@@ -11,7 +11,7 @@ use axum::http::uri::PathAndQuery;
 use common_engine::Action;
 use common_server::access::Caller;
 use ipnet::IpNet;
-use router_monitor::{AdminCallTargets, EngineAdminCallResult, Engines};
+use pool_monitor::{AdminCallTargets, EngineAdminCallResult, Engines};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 

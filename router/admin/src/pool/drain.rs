@@ -5,12 +5,11 @@
 
 use std::net::SocketAddr;
 
-use router_discovery::{DrainTarget, ListedEndpoint, PoolControlError};
-use router_monitor::Engine;
+use pool_discovery::{DrainTarget, ListedEndpoint, PoolControlError};
+use pool_monitor::{DrainAnswer, DrainProgress, Engine, PoolListing};
 
 use super::PoolAdmin;
 use crate::drains::{PoolDrain, PoolName, stays_drained};
-use crate::listing::{DrainAnswer, DrainProgress, PoolListing};
 
 const STORE_UNHEARD: &str = "the command has taken effect only at this picker, because no scorer \
     tells it the store's drains. If the endpoint is drained for all pickers, repeat the command later";

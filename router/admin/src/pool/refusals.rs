@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use common_engine::{Action, EngineKind, OffloadTiers, PauseState};
 use futures::future::join_all;
-use router_monitor::{AdminCallTargets, Engine, EngineId, Engines};
+use pool_monitor::{AdminCallTargets, Engine, EngineId, Engines};
 
 use super::tiers::TierEvidence;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use common_engine::{OffloadTiers, names_in_events};
 use common_server::access::Caller;
 use futures::future::{BoxFuture, join_all};
+use pool_monitor::Engine;
 use proto_model::Medium;
-use router_monitor::Engine;
 use serde::Deserialize;
 
 pub trait IndexLister: Send + Sync {

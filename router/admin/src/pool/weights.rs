@@ -15,7 +15,7 @@ use axum::body::Bytes;
 use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
 use common_engine::{Action, EngineKind, PauseState, TransferRole};
-use router_monitor::{
+use pool_monitor::{
     AdapterCommandRecord, AdminCallTargets, Engine, EngineAdminCallResult, EngineId, EngineState,
     Engines,
 };

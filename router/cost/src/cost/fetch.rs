@@ -1,8 +1,8 @@
 //! Fetching a prefix from another engine, where that is faster than computing it.
 
+use pool_load::{Policy, work};
+
 use crate::candidate::Candidate;
-use crate::policy::Policy;
-use crate::speed::work;
 
 /// vLLM handles the messages of a fetch between two steps. So a fetch waits for three steps of its
 /// P2P source, and for one step of the engine that fetches.
@@ -13,7 +13,7 @@ const STEP_TOKENS: f64 = 8_192.0;
 
 impl Candidate {
     /// Another engine can send the prompt's first `source_tokens`, and has prompts of `source_work`
-    /// ([`InFlightLoad::prefill_work`](crate::InFlightLoad::prefill_work)) to compute. Sets `fetched_tokens`, so
+    /// ([`InFlightLoad::prefill_work`](pool_load::InFlightLoad::prefill_work)) to compute. Sets `fetched_tokens`, so
     /// call it when `reusable_tokens` and `in_flight` are known.
     pub fn offer_source(&mut self, policy: &Policy, source_tokens: u32, source_work: u64) {
         let tokens = source_tokens.saturating_sub(self.reusable_tokens);
@@ -46,17 +46,12 @@ impl Candidate {
     }
 }
 
-impl Policy {
-    /// The time to move `tokens` between two engines.
-    pub(crate) fn transfer_seconds(&self, tokens: f64) -> f64 {
-        tokens / f64::from(self.fetch_rate.max(1))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use pool_load::InFlightLoad;
+
     use super::*;
-    use crate::{InFlightLoad, SelectionReason, SelectionRequest, SentRequest, select};
+    use crate::{SelectionReason, SelectionRequest, SentRequest, select};
 
     const PROMPT: u32 = 20_000;
     const HELD: u32 = 19_000;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use pool_load::{InFlightLoad, Policy};
+
 use crate::candidate::{Candidate, share_of_others};
 use crate::cost::{Cost, RequestCostModel, mean};
-use crate::load::InFlightLoad;
-use crate::policy::Policy;
 
 /// The round trips until a peer's first token. Unused connections are soon closed, so a request may
 /// need one each for TCP, TLS and itself, and two for TCP's slow start with a body of 50 KB. Longer
@@ -92,8 +92,10 @@ pub(crate) fn local_share_of_others(candidates: &[Candidate]) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
+    use pool_load::Load;
+
     use super::*;
-    use crate::{Load, SelectionRequest, select};
+    use crate::{SelectionRequest, select};
 
     /// Whether a prompt of 4,000 tokens leaves an engine for a cluster that has been sent 50 such.
     fn leaves(waiting: u32, ranks: u32, prefix: f64) -> bool {

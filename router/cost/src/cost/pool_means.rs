@@ -1,12 +1,10 @@
 //! The pool-wide averages that the cost function needs, such as the length of a reply. All are means over the
 //! candidates, so a sample of a large pool gives about the same figures.
 
+use pool_load::{DecodeSpeed, Load, Policy, PrefillSpeed, share};
+
 use crate::candidate::Candidate;
 use crate::cost::mean;
-use crate::load::Load;
-use crate::policy::Policy;
-use crate::share::share;
-use crate::speed::{DecodeSpeed, PrefillSpeed};
 
 /// The size of a KV cache if no engine reports one.
 const KV_TOKENS: f64 = 300_000.0;

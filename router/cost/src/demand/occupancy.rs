@@ -1,11 +1,9 @@
 //! Estimates how many engines a group needs for its requests in flight.
 
+use pool_load::{BATCH_SHARE_TARGET, Load, Policy, share};
+
 use super::EngineInGroup;
-use crate::capacity::BATCH_SHARE_TARGET;
 use crate::cost::mean;
-use crate::load::Load;
-use crate::policy::Policy;
-use crate::share::share;
 
 /// Until a limit is known, a batch is taken to have so many times the places of the largest one seen. The group
 /// then shrinks step by step, and meets the limit with a short queue.

@@ -1,10 +1,9 @@
 //! How saturated a pool is, for requests that may be shed.
 
+use pool_load::{Load, Policy, share};
+
 use crate::candidate::Candidate;
 use crate::cost::mean;
-use crate::load::Load;
-use crate::policy::Policy;
-use crate::share::share;
 
 /// The mean saturation, 0 to 1, of the endpoints whose load is known; 0 if none
 /// is. It is 1 exactly when each of them is saturated: one endpoint with a long

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pool_load::{Policy, PrefillSpeed, PrefillThroughput, work};
+
 use super::SentRequest;
-use crate::policy::Policy;
-use crate::speed::{PrefillSpeed, PrefillThroughput, work};
 
 #[derive(Debug, Default)]
 pub(super) struct PendingPrefills {
@@ -17,7 +17,7 @@ pub(super) struct PendingPrefills {
     streamed: BTreeMap<u64, PendingPrefill>,
     unstreamed: BTreeMap<u64, PendingPrefill>,
 
-    /// Sums over both, as in [`InFlightLoad`](crate::InFlightLoad).
+    /// Sums over both, as in [`InFlightLoad`](pool_load::InFlightLoad).
     pub(super) tokens: u64,
     pub(super) work: u64,
     pub(super) context_tokens: u64,

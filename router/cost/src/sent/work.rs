@@ -3,8 +3,9 @@
 use std::iter::Sum;
 use std::time::Instant;
 
+use pool_load::work;
+
 use super::SentRequest;
-use crate::speed::work;
 
 /// The window of the moving average.
 pub(crate) const WINDOW_SECONDS: f64 = 60.0;

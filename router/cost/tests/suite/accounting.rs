@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use pool_load::{AdapterAvailability, AdapterId, Adapters, Load, Policy};
 use router_cost::{
-    AdapterAvailability, AdapterId, Adapters, Candidate, ConversationHash, Load, Policy, Selection,
-    SelectionReason, SelectionRequest, SentRequest, SentRequestId, SentRequests, select,
+    Candidate, ConversationHash, Selection, SelectionReason, SelectionRequest, SentRequest,
+    SentRequestId, SentRequests, select,
 };
 
 /// Tokens that all prompts share, and those of one prompt.
@@ -96,7 +97,7 @@ impl Fleet {
         (picked, self.send(at, &request))
     }
 
-    fn in_flight(&mut self, at: usize) -> router_cost::InFlightLoad {
+    fn in_flight(&mut self, at: usize) -> pool_load::InFlightLoad {
         self.endpoints[at].0.in_flight(None, self.now)
     }
 }

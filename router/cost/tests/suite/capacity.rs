@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use pool_load::{AdapterId, CapacityLearner, Counters, Load, PickerBacklog, Policy};
 use router_cost::{
-    AdapterId, Candidate, CapacityLearner, Counters, EngineGroupDemand, EngineInGroup, Load,
-    PickerBacklog, Policy, SelectionError, SelectionRequest, SentRequest, SentRequestId,
-    SentRequests, WaitLimit, select_within,
+    Candidate, EngineGroupDemand, EngineInGroup, SelectionError, SelectionRequest, SentRequest,
+    SentRequestId, SentRequests, WaitLimit, select_within,
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use pool_load::{Load, PickerBacklog, Policy};
 use router_cost::{
     CompetingAdmissions, ConversationHash, ConversationToAdmit, EngineGroupDemand, EngineInGroup,
-    Load, PickerBacklog, Placement, Policy, PrefillEndReason, RequestLedger, SentRequest,
-    SharedPrefix, WAIT_MAX,
+    Placement, PrefillEndReason, RequestLedger, SentRequest, SharedPrefix, WAIT_MAX,
 };
 
 const ENGINES: usize = 2;

@@ -1,8 +1,8 @@
 //! Attention blocks without a state count in the choice, but not in predictions of time.
 
+use pool_load::{InFlightLoad, Policy};
 use router_cost::{
-    Candidate, InFlightLoad, Policy, Selection, SelectionReason, SelectionRequest, WaitLimit,
-    select, select_within,
+    Candidate, Selection, SelectionReason, SelectionRequest, WaitLimit, select, select_within,
 };
 
 const PROMPT: u32 = 20_000;

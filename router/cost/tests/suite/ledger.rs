@@ -3,10 +3,9 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use pool_load::{InFlightLoad, Policy};
 use proptest::prelude::*;
-use router_cost::{
-    ConversationHash, InFlightLoad, Placement, Policy, PrefillEndReason, RequestLedger, SentRequest,
-};
+use router_cost::{ConversationHash, Placement, PrefillEndReason, RequestLedger, SentRequest};
 
 const ENGINES: usize = 3;
 const PICKERS: usize = 3;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use pool_load::{DecodeSpeed, EngineCapacity, InFlightLoad, Load, Policy};
 use proptest::prelude::*;
 use router_cost::{
-    Candidate, DecodeSpeed, EngineCapacity, InFlightLoad, Load, Policy, Selection, SelectionError,
-    SelectionReason, SelectionRequest, select,
+    Candidate, Selection, SelectionError, SelectionReason, SelectionRequest, select,
 };
 
 fn any_number() -> impl Strategy<Value = f64> {

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use router_cost::{
-    Candidate, InFlightLoad, Load, Policy, SelectionRequest, select, share_of_others,
-};
+use pool_load::{InFlightLoad, Load, Policy};
+use router_cost::{Candidate, SelectionRequest, select, share_of_others};
 
 const ENDPOINTS: usize = 8;
 const REQUESTS: usize = 10_000;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use pool_load::{AdapterAvailability, DecodeSpeed, InFlightLoad, Load, Policy};
 use router_cost::{
-    AdapterAvailability, Candidate, DecodeSpeed, InFlightLoad, Load, Policy, PrefixSharing,
-    SelectionReason, SelectionRequest, select, share_of_others,
+    Candidate, PrefixSharing, SelectionReason, SelectionRequest, select, share_of_others,
 };
 
 fn loaded(waiting: u32, running: u32) -> Candidate {

@@ -1,9 +1,9 @@
 //! An entry of the admission queue: a waiting request's tenant, size and requirements, and why it waits.
 
 use common_openai::BYTES_PER_TOKEN;
+use pool_discovery::HOP_HEADER;
+use pool_monitor::PoolSnapshot;
 use router_cost::ConversationToAdmit;
-use router_discovery::HOP_HEADER;
-use router_monitor::PoolSnapshot;
 
 use super::request_queue::FlowId;
 use crate::hash::EnginesHash;

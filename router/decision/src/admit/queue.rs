@@ -17,8 +17,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use common_openai::{Refused, RefusedKind};
 use parking_lot::Mutex;
+use pool_monitor::Engines;
 use router_cost::{ConversationHash, ConversationToAdmit};
-use router_monitor::Engines;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

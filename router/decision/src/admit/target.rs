@@ -4,7 +4,7 @@
 //! begins, the gateway retries with the next target. The first try still counts as an error of the
 //! first target.
 
-use router_discovery::TargetModel;
+use pool_discovery::TargetModel;
 
 use super::supply::{ModelAvailability, Supply};
 use crate::RouteRequest;

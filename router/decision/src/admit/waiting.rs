@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use common_openai::truncated;
-use router_cost::PickerBacklog;
+use pool_load::PickerBacklog;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pool_monitor::{Attempt, Engine};
 use proto_api::v1;
 use router_cost::{Candidate, Cost};
-use router_monitor::{Attempt, Engine};
 
 use super::ranks::Rank;
 use crate::P2pSource;

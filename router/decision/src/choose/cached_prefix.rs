@@ -16,9 +16,9 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use common_openai::{PromptHashes, STEP_PARTS};
+use pool_monitor::Engine;
 use proto_api::{SUSPECT_WEIGHT, v1};
 use router_cost::Candidate;
-use router_monitor::Engine;
 use tokio::time::Instant;
 
 use super::ranks::EngineOrRank;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind};
+use pool_monitor::{Attempt, Engine, EngineId};
 use router_cost::{
     Candidate, ConversationHash, Selection, SelectionError, SelectionRequest, SentRequest,
     SharedPrefix, WaitLimit, share_of_others,
 };
-use router_monitor::{Attempt, Engine, EngineId};
 
 use super::assignment::{Assignment, ComparedEndpoint};
 use super::cached_prefix::CachedPrefixEstimator;

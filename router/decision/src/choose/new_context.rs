@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use common_engine::EngineKind;
+use pool_monitor::Engine;
 use proto_api::FallbackReason;
 use router_cost::{Candidate, ConversationHash, ConversationToAdmit};
-use router_monitor::Engine;
 
 use super::cached_prefix::CachedPrefixEstimator;
 use super::ranks;

@@ -15,8 +15,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use common_engine::WeightsMatch;
-use router_cost::{Candidate, Policy};
-use router_monitor::{Engine, Path, PoolSnapshot};
+use pool_load::Policy;
+use pool_monitor::{Engine, Path, PoolSnapshot};
+use router_cost::Candidate;
 
 use super::ranks::EngineOrRank;
 use crate::admit::AdmittedRequest;

@@ -3,9 +3,10 @@
 //! Behind an Envoy without a fallback, as with `ORIGINAL_DST`, requests to a failed peer return
 //! errors for up to half a second.
 
+use pool_load::Load;
+use pool_monitor::{Engine, MeanLoad, Peer};
 use proto_api::v1;
-use router_cost::{Candidate, Load};
-use router_monitor::{Engine, MeanLoad, Peer};
+use router_cost::Candidate;
 
 use super::ranks::EngineOrRank;
 use crate::prefix::ScoredPrompt;

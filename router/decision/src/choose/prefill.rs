@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use common_engine::EngineKind;
 use common_openai::{Refused, RefusedKind};
-use router_monitor::{Engine, Path};
+use pool_monitor::{Engine, Path};
 
 use super::Assignment;
 use super::comparison::Comparison;

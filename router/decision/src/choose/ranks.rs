@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use common_engine::RankHeaderApiGroup;
 use common_openai::ApiPath;
-use router_cost::{Candidate, Load, Policy};
-use router_monitor::{Engine, EngineMetricsSample};
+use pool_load::{Load, Policy};
+use pool_monitor::{Engine, EngineMetricsSample};
+use router_cost::Candidate;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use common_engine::EngineKind;
 use common_openai::{ApiPath, steering_in};
-use router_monitor::{Engine, NameAtEngine};
+use pool_monitor::{Engine, NameAtEngine};
 
 use crate::admit::AdmittedRequest;
 use crate::choose::Choice;

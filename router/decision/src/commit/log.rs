@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use common_openai::truncated;
+use pool_discovery::{Criticality, PoolEndpoint};
 use proto_api::FallbackReason;
-use router_discovery::{Criticality, PoolEndpoint};
 
 use super::Decision;
 use crate::LOG_TARGET;

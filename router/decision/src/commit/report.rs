@@ -4,8 +4,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use common_openai::{ApiPath, BodyMemberName, RefusedKind, truncated};
+use pool_load::Policy;
 use proto_api::v1;
-use router_cost::Policy;
 use tokio::time::Instant;
 
 use super::{Decision, Requester};

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use common_openai::CLIENT_HEADER;
-use router_discovery::HOP_HEADER;
-use router_monitor::{Engine, Peer};
+use pool_discovery::HOP_HEADER;
+use pool_monitor::{Engine, Peer};
 
 use crate::hash::TenantHash;
 use crate::objective::TtftObjective;

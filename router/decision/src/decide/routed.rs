@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use common_openai::{ApiPath, ModelNameRestorer, TransferBodyBuilder, parse_body};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 use serde_json::{Value, json};
 
 use crate::lifecycle::PrefillPrompt;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use router_monitor::{Engine, Engines};
+use pool_monitor::{Engine, Engines};
 
 use super::rules;
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_cost::{AdapterId, InFlightLoad, Policy};
-use router_monitor::Engine;
+use pool_load::{AdapterId, InFlightLoad, Policy};
+use pool_monitor::Engine;
 
 use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, Shortlist};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind, truncated};
-use router_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, PoolSnapshot};
+use pool_monitor::{AllowedClusters, Engine, Engines, HealthTier, Path, Peer, PoolSnapshot};
 
 use super::rules;
 use crate::request::{Purpose, Requirements};

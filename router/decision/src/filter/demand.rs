@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use pool_monitor::{Engine, HealthTier};
 use router_cost::{ADMISSION_INTERVAL, EngineGroupDemand, EngineInGroup};
-use router_monitor::{Engine, HealthTier};
 use tokio::time::Instant;
 
 use super::Filter;

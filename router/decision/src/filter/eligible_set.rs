@@ -10,10 +10,11 @@ use common_engine::WeightsRevision;
 use common_openai::Refused;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
+use pool_load::{COMPARED_WHOLE_MAX, Policy};
+use pool_monitor::{AsleepAwakeEngineCounts, Engine, EngineId, Engines, PoolSnapshot};
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use router_cost::{COMPARED_WHOLE_MAX, EngineGroupDemand, Policy, draw};
-use router_monitor::{AsleepAwakeEngineCounts, Engine, EngineId, Engines, PoolSnapshot};
+use router_cost::{EngineGroupDemand, draw};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -394,7 +395,7 @@ impl Weighter<EligibleSetKey, Arc<EligibleSet>> for EngineCountWeighter {
 mod tests {
     use std::cell::Cell;
 
-    use router_discovery::{PoolEndpoint, PoolView};
+    use pool_discovery::{PoolEndpoint, PoolView};
 
     use super::*;
 

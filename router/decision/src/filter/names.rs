@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 use super::rules::lacks;
 use crate::refusals::{list_awaited, unknown_model};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind;
-use router_monitor::{DrainTimes, Engine, PoolSnapshot};
+use pool_monitor::{DrainTimes, Engine, PoolSnapshot};
 use tokio::time::Instant;
 
 use super::rules;

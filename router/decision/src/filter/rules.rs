@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use common_openai::{Refused, RefusedKind};
 use hashbrown::HashMap;
-use router_monitor::{
+use pool_monitor::{
     AsleepAwakeEngineCounts, Engine, EngineState, Engines, HealthTier, PoolSnapshot,
 };
 

@@ -1,6 +1,6 @@
 //! The engines that are compared for one request.
 //!
-//! A group of up to [`COMPARED_WHOLE_MAX`](router_cost::COMPARED_WHOLE_MAX) eligible engines is listed
+//! A group of up to [`COMPARED_WHOLE_MAX`](pool_load::COMPARED_WHOLE_MAX) eligible engines is listed
 //! whole. Of a larger group only those are listed that are likely to win:
 //!
 //! ```text
@@ -25,8 +25,9 @@
 use std::sync::Arc;
 
 use common_openai::{PromptHashes, Refused};
-use router_cost::{AdapterId, ConversationHash};
-use router_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
+use pool_load::AdapterId;
+use pool_monitor::{Engine, EngineId, HealthTier, PoolSnapshot};
+use router_cost::ConversationHash;
 
 use super::eligible_set::{EligibleRoleGroup, EligibleSet};
 use super::{Filter, rules};

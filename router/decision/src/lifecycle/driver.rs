@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use common_openai::End;
-use router_monitor::{
+use pool_monitor::{
     Attempt, Engine, ExpectedTransfer, Outcome, Path, PathFault, PromptProfile, TransferKind,
 };
 

@@ -13,7 +13,7 @@ use std::mem;
 use std::sync::Arc;
 
 use common_openai::{End, RefusedKind, ResponseFault, Usage};
-use router_monitor::{Engine, EngineId, Outcome, PromptProfile};
+use pool_monitor::{Engine, EngineId, Outcome, PromptProfile};
 
 use super::observer::RequestEvent;
 

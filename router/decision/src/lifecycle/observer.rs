@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common_openai::{End, RefusedKind, Usage};
-use router_monitor::{Attempt, Engine, Outcome, PromptProfile};
+use pool_monitor::{Attempt, Engine, Outcome, PromptProfile};
 
 /// Observes a routed request to its end. Dropping it before the end is
 /// [`RequestEvent::Abandoned`].

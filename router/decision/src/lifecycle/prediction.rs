@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use common_openai::Usage;
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 pub(super) struct CacheHitPrediction {
     /// The whole prompt was compared by its tokens.

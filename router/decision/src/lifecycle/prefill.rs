@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use common_engine::{EngineKind, KvConnector};
 use common_openai::SglangBootstrapAddress;
+use pool_monitor::{Attempt, Engine, PromptProfile};
 use router_cost::SentRequest;
-use router_monitor::{Attempt, Engine, PromptProfile};
 use tokio::time::Instant;
 
 use crate::Scorers;

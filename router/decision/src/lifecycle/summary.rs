@@ -4,17 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{End, RefusedKind};
+use pool_monitor::Engine;
 use proto_api::v1;
-use router_monitor::Engine;
 use tokio::time::Instant;
 
 use super::machine::RequestEnding;
 use super::prediction::CacheHitPrediction;
-use crate::LOG_TARGET;
 use crate::objective::TtftObjective;
 use crate::scorer_client::DecisionReport;
 use crate::stats::ModelStats;
-use crate::{DecisionMode, DecisionStats, ObjectiveOutcome, Scorers};
+use crate::{DecisionMode, DecisionStats, LOG_TARGET, ObjectiveOutcome, Scorers};
 
 pub(super) struct Summary {
     pub(super) request_id: String,

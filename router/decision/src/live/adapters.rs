@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use pool_monitor::{AdapterCommandRecord, Engines};
 use proto_api::v1::{AdapterNews, PickerNews};
-use router_monitor::{AdapterCommandRecord, Engines};
 
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_monitor::EnginesByHashKey;
 use proto_api::v1::{AttemptNews, PickerNews};
-use router_monitor::EnginesByHashKey;
 use tokio::time::Instant;
 
 use crate::memory::body_hash::BodyHash;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pool_load::PickerBacklog;
 use proto_api::v1::{BacklogNews, ModelBacklog, PickerNews};
-use router_cost::PickerBacklog;
 use tokio::time::Instant;
 
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};

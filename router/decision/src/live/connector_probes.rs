@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use pool_monitor::Engines;
 use proto_api::v1::{ConnectorNews, PickerNews};
-use router_monitor::Engines;
 
 use crate::updates::{ChangesLost, LiveViewTopic, UpdateOrigin};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use pool_monitor::EnginesByHashKey;
 use proto_api::v1::{MediaNews, PickerNews};
-use router_monitor::EnginesByHashKey;
 
 use crate::hash::MultimodalItemHash;
 use crate::memory::multimodal::{MultimodalItemLocations, MultimodalReceipt};

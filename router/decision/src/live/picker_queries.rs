@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use common_live::PickerUpdateExchange;
 use parking_lot::Mutex;
+use pool_monitor::{EngineId, EnginesByHashKey};
 use proto_api::limits::PICK_REPORTS;
 use proto_api::v1::picker_question::Subject;
 use proto_api::v1::{self, PickerNews};
-use router_monitor::{EngineId, EnginesByHashKey};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pool_monitor::{Engine, EngineId};
 use router_cost::{PrefillEndReason, RequestState, SentRequest};
-use router_monitor::{Engine, EngineId};
 
 use crate::memory::Placement;
 use crate::memory::prefixes::{InFlightPrefixGuard, PrefixMemory};

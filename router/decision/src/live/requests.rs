@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common_server::metrics::Gauge;
+use pool_load::AdapterId;
+use pool_monitor::{EngineId, EnginesByHashKey};
 use proto_api::v1::{self, PickerNews, PrefillOutcome};
-use router_cost::{
-    AdapterId, ConversationHash, PrefillEndReason, RequestState, SentRequest, SharedPrefix,
-};
-use router_monitor::{EngineId, EnginesByHashKey};
+use router_cost::{ConversationHash, PrefillEndReason, RequestState, SentRequest, SharedPrefix};
 
 use super::prompts::OtherPickerPrompts;
 use crate::memory::Placement;

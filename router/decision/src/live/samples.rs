@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use pool_monitor::{EnginesByHashKey, SampleExchange};
 use proto_api::v1::PickerNews;
 use router_cost::UPDATE_INTERVAL;
-use router_monitor::{EnginesByHashKey, SampleExchange};
 use tokio::time::Instant;
 
 use crate::PickerSettings;

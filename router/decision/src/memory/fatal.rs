@@ -21,7 +21,7 @@ use std::time::Duration;
 use common_openai::{Refused, RefusedKind};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
-use router_monitor::{Engine, EngineId};
+use pool_monitor::{Engine, EngineId};
 use tokio::time::{Instant, sleep};
 
 use super::body_hash::BodyHash;

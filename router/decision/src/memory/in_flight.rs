@@ -7,14 +7,16 @@ mod hidden;
 
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::{Mutex, MutexGuard};
+use pool_load::{AdapterId, InFlightLoad, Load, Policy, QueuePrecedence};
+use pool_monitor::{Engine, EngineId, InFlightLoadSource, KeepPollingGuard};
 use router_cost::{
-    AdapterId, Candidate, InFlightLoad, Load, Policy, PrefillEndReason, QueuePrecedence,
-    RequestLedger, SelectionRequest, SentRequest, select, share_of_others,
+    Candidate, PrefillEndReason, RequestLedger, SelectionRequest, SentRequest, select,
+    share_of_others,
 };
-use router_monitor::{Engine, EngineId, InFlightLoadSource, KeepPollingGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 

@@ -10,8 +10,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pool_monitor::EngineId;
 use quick_cache::unsync::Cache;
-use router_monitor::EngineId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::RouteRequest;

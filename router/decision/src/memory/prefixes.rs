@@ -17,14 +17,16 @@ mod recipients;
 mod sent_keys;
 
 use std::mem::take;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common_openai::PromptHashes;
 use parking_lot::{Mutex, MutexGuard};
+use pool_monitor::{Engine, EngineId};
 use proto_api::v1;
-use router_monitor::{Engine, EngineId};
+pub(crate) use sent_keys::{PromptKeys, SentKeys};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -34,8 +36,6 @@ use self::sent_keys::RecentPrompts;
 use super::Placement;
 use super::multimodal::PendingMultimodalItems;
 use crate::Scorers;
-
-pub(crate) use sent_keys::{PromptKeys, SentKeys};
 
 /// How long a computed prompt counts at most, where the index cannot say what an engine holds.
 pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(60 * 60);

@@ -1,8 +1,8 @@
 //! A score response, indexed by endpoint address.
 
 use hashbrown::HashMap;
+use pool_monitor::EngineId;
 use proto_api::v1;
-use router_monitor::EngineId;
 use smallvec::SmallVec;
 
 use crate::SubsetEntry;
@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn best(holdings: &Holdings, address: &str) -> Option<(u32, u32, Option<u32>)> {
-        let engine = router_monitor::Engine::at(address.parse().unwrap()).id;
+        let engine = pool_monitor::Engine::at(address.parse().unwrap()).id;
         let (score, ranks) = (
             holdings.of(Placement::whole(engine))?,
             holdings.ranks(engine),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashMap;
+use pool_monitor::{Engine, EngineId, Engines, PoolSnapshot};
 use proto_api::{Candidate, limits};
-use router_monitor::{Engine, EngineId, Engines, PoolSnapshot};
 
 pub(super) struct EngineNames {
     /// The cluster's name and a slash, or nothing.

@@ -2,10 +2,10 @@
 
 use common_openai::{ApiPath, truncated_to, with_hashed_multimodal_data};
 use hashbrown::HashSet;
+use pool_discovery::{EstimatedRoutingParameters, Strategy};
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FallbackReason, limits, v1};
 use router_cost::LONGEST_PREFIXES;
-use router_discovery::{EstimatedRoutingParameters, Strategy};
 use tokio::time::Instant;
 
 use super::PrefixMatcher;

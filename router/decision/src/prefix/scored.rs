@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{BYTES_PER_TOKEN, MULTIMODAL_ITEM_BYTES, PromptHashes};
+use pool_discovery::EstimatedRoutingParameters;
+use pool_monitor::{Engine, EngineId};
 use proto_api::{FallbackReason, v1};
-use router_discovery::EstimatedRoutingParameters;
-use router_monitor::{Engine, EngineId};
 
 use super::Holdings;
 use crate::DecisionMode;

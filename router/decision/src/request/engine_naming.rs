@@ -7,7 +7,7 @@
 
 use common_engine::EngineKind;
 use common_openai::{ApiPath, Refused, RefusedKind, plain_path, truncated};
-use router_monitor::{Engine, NameAtEngine, SGLANG_DEFAULT_MODEL};
+use pool_monitor::{Engine, NameAtEngine, SGLANG_DEFAULT_MODEL};
 
 use super::{ParsedRequest, RouteRequest, computes_nothing};
 use crate::refusals::{adapter_replaced, list_awaited, unknown_model};

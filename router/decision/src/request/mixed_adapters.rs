@@ -4,7 +4,7 @@
 //! model, and the base model from the adapter's.
 
 use common_openai::{BodyMemberName, Refused, RefusedKind, truncated};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 use super::{ParsedRequest, RouteRequest};
 

@@ -1,9 +1,9 @@
 //! Resolves a request's model and priority from the pool's rules.
 
-use router_discovery::{Criticality, HOP_HEADER, PoolView, TargetModel};
+use common_openai::Headers;
+use pool_discovery::{Criticality, HOP_HEADER, PoolView, TargetModel};
 
 use super::split::ranked;
-use common_openai::Headers;
 
 /// Names the target model instead of the pool's rules.
 pub const REWRITE_HEADER: &str = "x-llm-d-model-name-rewrite";
@@ -156,7 +156,7 @@ fn is_target(view: &PoolView, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use router_discovery::ModelRoutingRule;
+    use pool_discovery::ModelRoutingRule;
 
     use super::*;
     use crate::stable_hash;

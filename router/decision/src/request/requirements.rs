@@ -11,8 +11,8 @@
 //! does not know it, so a pool that fails open serves the request anywhere while no picker answers.
 
 use common_openai::{ApiPath, Headers, RESERVE, Refused};
-use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, Engine};
+use pool_discovery::HOP_HEADER;
+use pool_monitor::{AllowedClusters, Engine};
 
 use crate::request::engine_naming::EngineNaming;
 use crate::request::salt_gaps::RouteWithSaltGap;

@@ -4,7 +4,7 @@
 use common_engine::EngineKind::{self, Sglang, Vllm};
 use common_engine::EngineRelease;
 use common_openai::{Refused, RefusedKind, plain_path};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 use crate::{ISOLATION_HEADER, ISOLATION_TENANT, RouteRequest};
 

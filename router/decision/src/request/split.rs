@@ -7,7 +7,7 @@
 
 use common_openai::{ApiPath, BodyMemberName, without_ignored};
 use memchr::memchr;
-use router_discovery::TargetModel;
+use pool_discovery::TargetModel;
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};

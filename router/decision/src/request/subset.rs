@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Subset {

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use common_server::config::ValidationErrors;
-use router_discovery::{EndpointError, UnresolvedEndpoint};
+use pool_discovery::{EndpointError, UnresolvedEndpoint};
 
 use super::PickerSettings;
 

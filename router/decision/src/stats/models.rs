@@ -9,8 +9,8 @@ use common_server::metrics::{
     Counter, Family, Histogram, Registry, label_value, seconds_histogram,
 };
 use parking_lot::Mutex;
+use pool_monitor::Engines;
 use proto_api::v1::RequestTokens;
-use router_monitor::Engines;
 use tokio::time::{Instant, sleep};
 
 /// Bounds the label values, because clients choose model names. Further models count as [`OTHER`].

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use common_openai::RefusedKind;
+use pool_discovery::Strategy;
+use pool_monitor::AdapterCommandRecord;
 use router_decision::{PickerSettings, Routed, Scorers};
-use router_discovery::Strategy;
-use router_monitor::AdapterCommandRecord;
 use serde_json::Value;
 use tokio::time::sleep;
 

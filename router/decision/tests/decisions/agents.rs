@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use common_live::LiveViewHub;
-use router_cost::Load;
+use pool_discovery::Strategy;
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{End, RequestEvent, RouteRequest, Routed};
-use router_discovery::Strategy;
-use router_monitor::EngineMetricsSample;
 use serde_json::json;
 
 use crate::eventually;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use common_live::LiveViewHub;
 use common_openai::{Refused, RefusedKind};
 use futures::future::{join, join_all, join3};
-use router_cost::Load;
+use pool_discovery::{DeclaredBlockHashing, PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::{EngineMetricsSample, Outcome};
 use router_decision::{
     Decide, FlowControlSettings, KnownClient, ModelNeed, PickerSettings, RequestEvent, Role,
     RouteRequest, Scorers, TenantHash,
 };
-use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
-use router_monitor::{EngineMetricsSample, Outcome};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 

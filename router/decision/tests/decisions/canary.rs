@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use router_cost::Load;
+use pool_discovery::{PoolView, Rewrites, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{PickerSettings, REWRITE_HEADER, RouteRequest, Subset, SubsetEntry};
-use router_discovery::{PoolView, Rewrites, Strategy};
-use router_monitor::EngineMetricsSample;
 use serde_json::{Value, json};
 
 use crate::eventually;

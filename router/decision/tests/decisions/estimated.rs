@@ -1,8 +1,8 @@
 //! Estimated routing: by where requests went before.
 
+use pool_discovery::{EstimatedRoutingParameters, Strategy};
 use proto_api::v1;
 use router_decision::RequestEvent;
-use router_discovery::{EstimatedRoutingParameters, Strategy};
 
 use crate::eventually;
 use crate::pool::{Picker, new_chat, patient, pool, post};

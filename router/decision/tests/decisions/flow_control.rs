@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use common_openai::{Headers, Refused, RefusedKind};
 use futures::future::{join, join_all};
-use router_cost::Load;
+use pool_discovery::{PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{Decide, FlowControlSettings, PickerSettings, RouteRequest};
-use router_discovery::{PoolView, Strategy};
-use router_monitor::EngineMetricsSample;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -49,7 +49,7 @@ impl Fleet {
         Arc::new(Self(engines.collect()))
     }
 
-    async fn compute(&self, at: &router_monitor::Engine, time: Duration) {
+    async fn compute(&self, at: &pool_monitor::Engine, time: Duration) {
         let engine = &self.0[&at.id.address];
         let waiting = match engine.slots.available_permits() {
             0 => engine.waiting.fetch_add(1, Ordering::Relaxed) + 1,
@@ -79,7 +79,7 @@ impl Fleet {
 }
 
 impl Engine {
-    fn report(&self, to: &router_monitor::Engine) {
+    fn report(&self, to: &pool_monitor::Engine) {
         to.sampled(EngineMetricsSample::of(Load {
             waiting: self.waiting.load(Ordering::Relaxed) as u32,
             running: self.running.load(Ordering::Relaxed) as u32,

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use proto_api::v1;
-use router_cost::Load;
 use router_decision::{Decide, End, RequestEvent, Routed, Scorers};
-use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
-use router_monitor::EngineMetricsSample;
 use tokio::time::sleep;
 
 use crate::eventually;

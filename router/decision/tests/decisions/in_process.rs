@@ -1,18 +1,19 @@
 //! A scorer in the picker's own process behaves like one behind gRPC.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use common_live::LiveViewHub;
+use pool_discovery::Strategy;
+use pool_monitor::EngineMetricsSample;
 use proto_api::v1::score_request::Input;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{
     DecisionMode, PickerSettings, RequestEvent, RouteRequest, ScorerApi, ScorerRequest, Scorers,
 };
-use router_discovery::Strategy;
-use router_monitor::EngineMetricsSample;
 use serde_json::Value;
 use tokio::time::Instant;
 

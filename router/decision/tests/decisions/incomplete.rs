@@ -1,9 +1,9 @@
 //! An engine whose index may lack a prompt is routed by the estimates that all pickers share.
 
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use proto_api::v1::{self, LearningPhase, Trust};
-use router_cost::Load;
 use router_decision::{RequestEvent, TokenPrompt};
-use router_monitor::EngineMetricsSample;
 
 use crate::eventually;
 use crate::pool::{endpoint_score, new_chat, post, score_response};

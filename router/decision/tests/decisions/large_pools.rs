@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use common_openai::{Headers, RefusedKind};
+use pool_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::{EngineMetricsSample, Outcome};
 use proto_api::v1;
-use router_cost::Load;
 use router_decision::{
     PickerSettings, REGIONS_HEADER, RequestEvent, RouteRequest, Subset, SubsetEntry,
 };
-use router_discovery::{PeerSettings, PoolEndpoint, PoolView, Strategy};
-use router_monitor::{EngineMetricsSample, Outcome};
 
 use crate::pool::{
     Picker, chat, endpoint_score, hybrid_score, new_chat, patient, pool, post, score_response,

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use common_live::LiveViewHub;
+use pool_discovery::{PoolView, Strategy};
 use proto_api::v1::pick_report::Event;
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{PickerSettings, ScorerApi, ScorerRequest, Scorers};
-use router_discovery::{PoolView, Strategy};
 
 use crate::eventually;
 use crate::pool::{Picker, chat, pool};

@@ -1,8 +1,8 @@
 //! LMCache does not tell LoRA adapters apart.
 
 use common_openai::RefusedKind;
-use router_discovery::Strategy;
-use router_monitor::EngineMetricsSample;
+use pool_discovery::Strategy;
+use pool_monitor::EngineMetricsSample;
 use serde_json::{Value, json};
 
 use crate::pool::{Picker, pool, post};

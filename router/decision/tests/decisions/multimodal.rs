@@ -1,8 +1,8 @@
 //! A picture that is named by its `uuid` alone goes to an engine that has received it.
 
 use common_live::LiveViewHub;
+use pool_discovery::{PoolView, Strategy};
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest};
-use router_discovery::{PoolView, Strategy};
 use serde_json::{Value, json};
 
 use crate::live_view::{hear_each_other, joined};

@@ -6,10 +6,10 @@ use std::time::Duration;
 use common_live::LiveViewHub;
 use common_openai::{Headers, RefusedKind};
 use futures::future::join_all;
-use router_cost::Load;
+use pool_discovery::{PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{End, KnownClient, PickerSettings, RequestEvent, RouteRequest};
-use router_discovery::{PoolView, Strategy};
-use router_monitor::EngineMetricsSample;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::live_view::{hear_each_other, joined};

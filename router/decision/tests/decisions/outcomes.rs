@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use common_openai::{RefusedKind, Usage};
+use pool_discovery::{DeclaredBlockHashing, PeerSettings, PoolEndpoint, Strategy};
+use pool_monitor::Engine;
 use router_decision::{End, RequestEvent};
-use router_discovery::{DeclaredBlockHashing, PeerSettings, PoolEndpoint, Strategy};
-use router_monitor::Engine;
 
 use crate::eventually;
 use crate::pool::{Picker, chat, endpoint_score, patient, pool, score_response};

@@ -1,7 +1,7 @@
 //! Requests from a gateway that sends no path.
 
 use common_openai::Headers;
-use router_discovery::{DeclaredBlockHashing, Strategy};
+use pool_discovery::{DeclaredBlockHashing, Strategy};
 
 use crate::pool::{Picker, endpoint_score, patient, pool, post, score_response};
 use crate::scorer_double::{Does, ScorerDouble};

@@ -2,9 +2,9 @@
 
 use common_engine::EngineKind;
 use common_openai::RefusedKind;
+use pool_discovery::Strategy;
 use proto_api::v1::score_request::Input;
 use router_decision::{KnownClient, PickerSettings};
-use router_discovery::Strategy;
 
 use crate::pool::{Picker, endpoint_score, pool, post, score_response};
 use crate::tracking::{answering, precise};

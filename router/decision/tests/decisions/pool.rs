@@ -1,18 +1,18 @@
 //! A pool, a decider, and requests to it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use common_engine::ModelList;
 use common_openai::{Headers, Refused};
+use pool_discovery::{PoolEndpoint, PoolView, Strategy};
+use pool_monitor::{Engine, EngineMetricsSample, Engines, MonitorSettings, Outcome};
 use proto_api::{FallbackReason, v1};
 use router_decision::{
     Decide, Decider, PickerSettings, RequestEvent, RouteRequest, Routed, Scorers, Subset,
 };
-use router_discovery::{PoolEndpoint, PoolView, Strategy};
-use router_monitor::Outcome;
-use router_monitor::{Engine, EngineMetricsSample, Engines, MonitorSettings};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::RefusedKind;
+use pool_discovery::Strategy;
+use pool_monitor::AdapterCommandRecord;
 use router_decision::{PickerSettings, Subset, SubsetEntry};
-use router_discovery::Strategy;
-use router_monitor::AdapterCommandRecord;
 use tokio::time::sleep;
 
 use crate::pool::{Picker, pool, post};

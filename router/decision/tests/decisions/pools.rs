@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use common_openai::RefusedKind;
+use pool_discovery::{PoolView, Strategy};
 use router_decision::Decide;
-use router_discovery::{PoolView, Strategy};
 
 use crate::pool::{Picker, chat, patient, pool};
 use crate::scorer_double::{Does, ScorerDouble};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use common_engine::EngineKind;
 use common_openai::{Headers, RefusalResponse};
-use router_cost::Load;
+use pool_discovery::{DeclaredBlockHashing, PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{End, PickerSettings, RANK_HEADER, RequestEvent, Routed};
-use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
-use router_monitor::EngineMetricsSample;
 use tokio::time::Instant;
 
 use crate::eventually;

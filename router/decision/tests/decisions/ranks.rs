@@ -1,10 +1,10 @@
 //! Data-parallel ranks as candidates.
 
 use common_engine::{EngineIdentity, EngineKind, TransferRole};
-use router_cost::Load;
+use pool_discovery::{DeclaredBlockHashing, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{End, RequestEvent, Routed};
-use router_discovery::{DeclaredBlockHashing, Strategy};
-use router_monitor::EngineMetricsSample;
 
 use crate::pool::{
     Picker, STALE_AFTER, chat, endpoint_score, hybrid_score, new_chat, patient, pool, post,

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::Headers;
+use pool_discovery::{DeclaredBlockHashing, EstimatedRoutingParameters, Strategy};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use proto_api::v1;
-use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent};
-use router_discovery::{DeclaredBlockHashing, EstimatedRoutingParameters, Strategy};
-use router_monitor::EngineMetricsSample;
 use tonic::Code;
 
 use crate::pool::{Picker, endpoint_score, patient, pool, post, score_response};

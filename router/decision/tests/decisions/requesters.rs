@@ -1,10 +1,10 @@
 //! The key, the tenant and the conversation in a reported decision.
 
 use common_openai::Headers;
+use pool_discovery::{DeclaredBlockHashing, Strategy};
 use proto_api::label_of_conversation_id;
 use proto_api::v1::Decision;
 use router_decision::{KnownClient, RouteRequest};
-use router_discovery::{DeclaredBlockHashing, Strategy};
 
 use crate::eventually;
 use crate::pool::{Picker, patient, pool, post, score_response};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use common_openai::{Headers, RefusedKind};
-use router_cost::Load;
+use pool_discovery::{Criticality, ModelRoutingRule, PoolView, Strategy, TargetModel};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use router_decision::{DecisionMode, PickerSettings, Subset, SubsetEntry};
-use router_discovery::{Criticality, ModelRoutingRule, PoolView, Strategy, TargetModel};
-use router_monitor::EngineMetricsSample;
 
 use crate::pool::{Picker, chat, pool, post};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use common_engine::{EngineIdentity, EngineKind, WeightsRevision};
-use router_cost::Load;
+use pool_discovery::{PoolEndpoint, PoolView, Strategy};
+use pool_load::Load;
+use pool_monitor::{Engine, EngineMetricsSample};
 use router_decision::{PREFILL_HEADER, PickerSettings, Routed};
-use router_discovery::{PoolEndpoint, PoolView, Strategy};
-use router_monitor::{Engine, EngineMetricsSample};
 
 use crate::pool::{Picker, chat, pool};
 

@@ -2,8 +2,8 @@
 
 use common_engine::{EngineIdentity, EngineKind};
 use common_openai::RefusedKind;
+use pool_discovery::Strategy;
 use router_decision::{ISOLATION_HEADER, ISOLATION_TENANT};
-use router_discovery::Strategy;
 
 use crate::pool::{Picker, pool, post};
 

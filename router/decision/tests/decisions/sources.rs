@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use common_engine::{EngineIdentity, EngineKind};
 use common_openai::{Headers, Usage};
+use pool_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
+use pool_load::Load;
+use pool_monitor::EngineMetricsSample;
 use proto_api::v1;
-use router_cost::Load;
 use router_decision::{End, PickerSettings, RequestEvent, RouteRequest, Routed, SOURCE_HEADER};
-use router_discovery::{Discovery, PoolControl, PoolView, Strategy, SystemResolver};
-use router_monitor::EngineMetricsSample;
 use router_pick_api::{PickHandler, PickRights};
 use serde_json::Value;
 

@@ -4,11 +4,11 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_discovery::{DeclaredBlockHashing, Strategy};
 use proto_api::v1;
 use router_decision::{
     DecisionMode, End, PickerSettings, RequestEvent, RouteRequest, Subset, SubsetEntry,
 };
-use router_discovery::{DeclaredBlockHashing, Strategy};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;

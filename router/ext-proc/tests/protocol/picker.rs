@@ -119,7 +119,7 @@ impl Decide for Scripted {
 /// To this endpoint, with nothing changed.
 pub(crate) fn routed_to(endpoint: &str, call_log: &Arc<CallLog>) -> Routed {
     Routed {
-        endpoints: vec![router_monitor::Engine::at(endpoint.parse().unwrap())],
+        endpoints: vec![pool_monitor::Engine::at(endpoint.parse().unwrap())],
         model: String::new(),
         body: None,
         transfers: None,

@@ -50,7 +50,7 @@ async fn fallback_list_is_limited_to_destinations_max() {
                 let mut routed = routed_to("[2001:db8::1]:80", &call_log);
                 routed
                     .endpoints
-                    .push(router_monitor::Engine::at("10.0.0.2:81".parse().unwrap()));
+                    .push(pool_monitor::Engine::at("10.0.0.2:81".parse().unwrap()));
                 Ok(routed)
             })
         })

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::config::HumanDuration;
+use pool_discovery::is_region;
+use pool_monitor::Engine;
 use router_decision::{ApiKeyRequestLimit, ClientOrigin, KnownClient, TenantHash, stable_hash};
-use router_discovery::is_region;
-use router_monitor::Engine;
 
 const ATTRIBUTES: [&str; 9] = [
     "name",

@@ -3,8 +3,8 @@
 
 use common_openai::{Refused, RefusedKind};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use pool_monitor::{Engines, GatewayChain, LoopError};
 use quick_cache::sync::Cache;
-use router_monitor::{Engines, GatewayChain, LoopError};
 
 /// `NUMBER;GATEWAYS`: a random number of the request, and the [`GatewayChain`] that it has passed. Clients
 /// may repeat a request id, so that cannot stand in for the number.

@@ -14,7 +14,7 @@ use common_openai::{Refused, RefusedKind, plain_path};
 use http::Method;
 use http::uri::PathAndQuery;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use router_discovery::{KEYS_PATH, LOAD_PATH};
+use pool_discovery::{KEYS_PATH, LOAD_PATH};
 
 const PATH_BYTES_MAX: usize = 2048;
 

@@ -6,7 +6,7 @@ use http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 
 use super::json;
 use crate::admit::key_line::AllowedModels;

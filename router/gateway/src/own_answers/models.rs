@@ -8,9 +8,9 @@ use common_openai::Refused;
 use hashbrown::HashSet;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Response};
+use pool_discovery::PoolView;
+use pool_monitor::{AllowedClusters, Cause, Engine};
 use router_decision::unknown_model;
-use router_discovery::PoolView;
-use router_monitor::{AllowedClusters, Cause, Engine};
 use serde_json::Value;
 
 use super::json;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use router_monitor::Engine;
+use pool_monitor::Engine;
 use tokio::time::Instant;
 
 use crate::send::connection::{EngineConnection, EngineError};

@@ -9,8 +9,8 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use pool_monitor::Engine;
 use router_decision::{End, RequestEvent, ResponseObserver};
-use router_monitor::Engine;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use common_engine::{EngineKind, WeightsMatch};
 use http::header::AUTHORIZATION;
+use pool_monitor::{Engine, HealthTier, Path};
 use router_decision::{KvTransferPlan, Routed, can_transfer, needs_prefill};
-use router_monitor::{Engine, HealthTier, Path};
 
 use super::retry_policy::{Destination, KvSourceKind, PathHealthRating};
 use super::{EnginePath, RetryingRequestSender};

@@ -19,7 +19,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use router_monitor::Engine;
+use pool_monitor::Engine;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::socket::Socket;

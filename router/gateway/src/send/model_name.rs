@@ -8,8 +8,8 @@ use common_openai::{BodyFields, Refused, RefusedKind, parse_body};
 use http::header::CONTENT_ENCODING;
 use hyper::body::Body;
 use memchr::memmem::find;
+use pool_monitor::{Engine, NameAtEngine};
 use router_decision::{KvTransferPlan, model_away, unlisted_model};
-use router_monitor::{Engine, NameAtEngine};
 use tokio::time::{Instant, timeout};
 
 use super::RetryingRequestSender;

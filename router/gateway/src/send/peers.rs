@@ -3,9 +3,9 @@
 use common_openai::CLIENT_HEADER;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
+use pool_discovery::HOP_HEADER;
+use pool_monitor::{AllowedClusters, Engine, Peer};
 use router_decision::{KnownClient, LIMITED_HEADER, REGIONS_HEADER};
-use router_discovery::HOP_HEADER;
-use router_monitor::{AllowedClusters, Engine, Peer};
 
 use super::retry_policy::{REACHED_MAX, ReplyOrigin};
 use super::upstream::EngineAnswer;

@@ -6,7 +6,8 @@
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,8 +16,8 @@ use common_openai::{ApiPath, ChunkProgressSignal, has_only_comments};
 use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Request};
 use http_body_util::Full;
+use pool_monitor::Engine;
 use router_decision::{ISOLATION_HEADER, RequestEvent, needs_prefill};
-use router_monitor::Engine;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::aborted::mark_abort_as_unavailable;

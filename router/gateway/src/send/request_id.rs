@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{ApiPath, TransferBodyBuilder, parse_body};
-use router_monitor::Engine;
+use pool_monitor::Engine;
 use tokio::time::{Instant, sleep_until};
 
 use super::retry_policy::Destination;

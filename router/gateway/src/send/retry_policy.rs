@@ -23,8 +23,7 @@ mod report;
 
 use std::time::Duration;
 
-use router_monitor::{HealthTier, Outcome, PathFault};
-
+use pool_monitor::{HealthTier, Outcome, PathFault};
 use report::AttemptResultKind;
 pub(super) use report::{AttemptReport, Failure, PathSide, ReplyOrigin, ReplySummary};
 

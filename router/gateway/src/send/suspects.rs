@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use router_monitor::{Attempt, Engine, Outcome, Path, PathFault};
+use pool_monitor::{Attempt, Engine, Outcome, Path, PathFault};
 
 use super::EnginePath;
 use super::retry_policy::{AttemptHealthVerdict, KvSourceKind, blame};

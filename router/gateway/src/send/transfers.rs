@@ -19,8 +19,8 @@ use common_openai::{PREFILL_BYTES_MAX, PrefillResponseFields, TransferBodyBuilde
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderValue, Request};
 use http_body_util::Full;
+use pool_monitor::PromptProfile;
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RANK_HEADERS, RequestEvent};
-use router_monitor::PromptProfile;
 use tokio::time::{Instant, timeout};
 
 use self::vllm::withdrawn;

@@ -2,8 +2,8 @@
 //! peer cluster still may.
 
 use common_openai::sglang_refusal_of_path;
+use pool_monitor::Engine;
 use router_decision::{KvTransferPlan, needs_prefill};
-use router_monitor::Engine;
 
 use super::RetryingRequestSender;
 

@@ -13,8 +13,8 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use pool_monitor::{Engine, EngineId};
 use router_decision::AllowedAttempt;
-use router_monitor::{Engine, EngineId};
 use tokio::time::{Instant, timeout};
 
 use super::connection::{EngineConnection, EngineError};
@@ -254,8 +254,8 @@ impl Upstream {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use router_discovery::{PoolEndpoint, PoolView};
-    use router_monitor::{Engines, MonitorSettings};
+    use pool_discovery::{PoolEndpoint, PoolView};
+    use pool_monitor::{Engines, MonitorSettings};
     use socket2::SockRef;
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;

@@ -13,9 +13,9 @@ use common_openai::{Refused, names_model, parse_body};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method};
 use memchr::memmem::{find, find_iter};
+use pool_monitor::{Engine, EngineId, PoolSnapshot};
 use quick_cache::sync::Cache;
 use router_decision::{OtherPickerQueryClient, names_conversation};
-use router_monitor::{Engine, EngineId, PoolSnapshot};
 use serde::Deserialize;
 use tokio::time::Instant;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use loadtest_scripted_engine::wire;
+use pool_discovery::{Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy};
+use pool_monitor::{Engines, MonitorSettings};
 use router_decision::{Decide, Decider, PickerSettings, Scorers};
-use router_discovery::{Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy};
 use router_gateway::{Gateway, GatewaySettings, Keys, serve_connections};
-use router_monitor::{Engines, MonitorSettings};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 

@@ -2,15 +2,16 @@
 
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use common_engine::{Action, EngineKind};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::Request;
+use pool_monitor::{Engine, NameAtEngine};
 use router_decision::PickerSettings;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::{Engine, NameAtEngine};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

@@ -86,9 +86,7 @@ async fn on_demand_adapter_can_be_routed_to_other_engines() {
     let first = snapshot.get(gateway.engines.listing("sql")[0]).unwrap();
     let others = || engines.iter().filter(|it| it.address != first.id.address);
     for _ in 0..5 {
-        first
-            .attempt(None)
-            .end(router_monitor::Outcome::Unreachable);
+        first.attempt(None).end(pool_monitor::Outcome::Unreachable);
         ask(&gateway).await;
     }
     assert!(others().map(requests).sum::<usize>() > 0);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use pool_discovery::{HOP_HEADER, Rewrites};
 use router_decision::PickerSettings;
-use router_discovery::{HOP_HEADER, Rewrites};
 use serde_json::Value;
 
 use crate::fleet::Site;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::EngineKind::{self, Sglang, Vllm};
+use pool_discovery::{Discovery, PoolEndpoint, PoolView};
+use pool_monitor::{EngineMetricsSample, Engines, MonitorSettings};
 use router_decision::{Decider, PickerSettings, Scorers};
-use router_discovery::{Discovery, PoolEndpoint, PoolView};
 use router_gateway::Keys;
-use router_monitor::{EngineMetricsSample, Engines, MonitorSettings};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use pool_monitor::EngineState;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::EngineState;
 
 use crate::good;
 use crate::world::{ReceivedRequest, TestEngine, TestGateway};

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_discovery::PoolView;
+use pool_monitor::{Engines, MonitorSettings};
 use router_decision::{Decider, PickerSettings, Scorers};
-use router_discovery::PoolView;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::{Engines, MonitorSettings};
 use tokio::sync::watch;
 
 use crate::peers::peer;

@@ -1,10 +1,11 @@
 //! Engines that join get the adapters that were loaded through a picker.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use http::Request;
-use router_monitor::{AdapterCommandRecord, Engine};
+use pool_monitor::{AdapterCommandRecord, Engine};
 use serde_json::{Value, json};
 
 use crate::fleet::{Site, eventually};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_openai::{Headers, Refused};
+use pool_discovery::PoolView;
 use router_decision::{Decide, Decider, PickerSettings, RouteRequest, Routed, Scorers, Subset};
-use router_discovery::PoolView;
 use router_gateway::Keys;
 use tokio::time::Instant;
 

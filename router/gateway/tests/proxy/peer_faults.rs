@@ -1,7 +1,7 @@
 //! A peer that fails some requests, or rejects the gateway's API key.
 
+use pool_monitor::EngineState;
 use router_gateway::Keys;
-use router_monitor::EngineState;
 
 use crate::good;
 use crate::peers::{CHAT, broken, cluster, file, mock_peer, peer};

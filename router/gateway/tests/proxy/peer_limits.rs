@@ -6,12 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use common_openai::Refused;
+use pool_discovery::PoolView;
+use pool_monitor::{Engines, MonitorSettings};
 use router_decision::{
     Decide, Decider, PickerSettings, REGIONS_HEADER, RouteRequest, Routed, ScoreError, Scorers,
 };
-use router_discovery::PoolView;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::{Engines, MonitorSettings};
 use tokio::sync::{Notify, watch};
 
 use crate::fleet::eventually;

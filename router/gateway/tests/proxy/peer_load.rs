@@ -3,8 +3,8 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use pool_monitor::{MeanLoad, PickerSideClusterLoad};
 use router_decision::PickerSettings;
-use router_monitor::{MeanLoad, PickerSideClusterLoad};
 use tokio::net::TcpStream;
 
 use crate::fleet::{Site, eventually};

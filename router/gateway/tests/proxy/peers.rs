@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use router_discovery::PeerSettings;
+use pool_discovery::PeerSettings;
 use router_gateway::{GatewaySettings, Keys};
 
 use crate::good;

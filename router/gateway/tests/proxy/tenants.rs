@@ -5,10 +5,10 @@ mod objects;
 use std::io::Write;
 
 use common_engine::EngineKind;
+use pool_discovery::Discovery;
+use pool_monitor::{Engines, MonitorSettings};
 use router_decision::PickerSettings;
-use router_discovery::Discovery;
 use router_gateway::{GatewaySettings, Keys};
-use router_monitor::{Engines, MonitorSettings};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

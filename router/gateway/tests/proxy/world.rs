@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use common_openai::{Refused, RefusedKind};
 pub(crate) use loadtest_scripted_engine::{PATIENCE, ReceivedRequest, TestEngine};
+use pool_discovery::{
+    DeclaredBlockHashing, Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy,
+};
+use pool_monitor::{Engines, MonitorSettings};
 use router_decision::{
     Decide, Decider, End, PickerSettings, RequestEvent, ResponseObserver, RouteRequest, Routed,
     Scorers, allowed,
 };
-use router_discovery::{
-    DeclaredBlockHashing, Discovery, PeerSettings, PoolEndpoint, PoolView, Strategy,
-};
 use router_gateway::{Gateway, GatewaySettings, Keys};
-use router_monitor::{Engines, MonitorSettings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;

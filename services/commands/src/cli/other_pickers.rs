@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches};
 use common_server::config::{MAX_FILE_BYTES, read_text};
-use router_discovery::PickerConfig;
+use pool_discovery::PickerConfig;
 
 /// The configuration of plugins, as a file and as text.
 const CONFIG_FILE: &str = "config-file";
@@ -246,9 +246,8 @@ pub(super) fn hidden(name: &'static str) -> Arg {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::Cli;
-
     use super::*;
+    use crate::cli::Cli;
 
     fn read(flags: &[&str]) -> Result<ParsedRoleFlags, String> {
         let args = ["kvatlas", "epp"].iter().chain(flags).copied();

@@ -11,9 +11,9 @@ use common_engine::{
     BaseUrl, EngineApiKey, EngineCallError, EngineClient, EngineLocation, TlsFailureKind,
 };
 use common_server::finding::{Finding, FindingKind, Level};
+use pool_monitor::Cause;
 use proto_api::v1::ScoreRequest;
 use proto_api::v1::score_request::Input;
-use router_monitor::Cause;
 use scorer_server::{Probe, TokenizeError};
 
 use crate::cli::KEY_VARIABLE;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use common_engine::Action;
+use pool_monitor::EngineAdminCallResult;
 use router_admin::{Administration, AdministrationOutcome};
-use router_monitor::EngineAdminCallResult;
 use serde_json::Value;
 
 use crate::cli::{ConnectionArgs, EngineAction};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use router_admin::{DrainAnswer, EndpointListing};
+use pool_monitor::{DrainAnswer, EndpointListing};
 
 use super::{PoolAnswer, PoolClient};
 use crate::progress::ProgressLine;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
 use futures::future::BoxFuture;
+use pool_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use proto_model::Profile;
 use proto_model::engine::HashAlgorithm;
-use router_discovery::{DeclaredBlockHashing, PoolView, Strategy};
 use scorer_prompt::{Engine, ModelLibrary};
 use tokio::sync::watch;
 
@@ -219,7 +219,7 @@ fn complete_hash_rules(model: &mut ModelSection, seed: String) -> Result<(), Pol
 
 #[cfg(test)]
 mod tests {
-    use router_discovery::{Criticality, ModelRoutingRule, TargetModel};
+    use pool_discovery::{Criticality, ModelRoutingRule, TargetModel};
 
     use super::*;
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use router_decision::{PickerSettings, StrategyKind};
-use router_discovery::{
+use pool_discovery::{
     DeclaredBlockHashing, EstimatedRoutingParameters, FileSettings, KubernetesSettings, Strategy,
     UnresolvedEndpoint,
 };
+use router_decision::{PickerSettings, StrategyKind};
 
 use crate::Config;
 

@@ -17,7 +17,8 @@ use tokio::sync::watch;
 
 use super::Process;
 use super::overview::{self, OverviewRoleHandles};
-use super::picker::{Picker, Pool, picker_settings};
+use super::picker::{Picker, picker_settings};
+use super::pool::Pool;
 use super::process::ports::{bind_http, bound_url};
 use super::warm_up::once_warm;
 

@@ -17,7 +17,7 @@ use services_overview::{
 };
 
 use super::Process;
-use super::picker::{Picker, host_name};
+use super::picker::Picker;
 
 #[derive(Default)]
 pub(super) struct OverviewRoleHandles<'a> {
@@ -127,4 +127,10 @@ fn member(
         None,
         Some(addresses),
     )))
+}
+
+/// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
+pub(super) fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.trim().to_owned()
 }

@@ -1,7 +1,6 @@
 //! The parts of a picker that all front ends share: the pool, the scorers, the decider and `Pick`.
 
 mod pick_http;
-mod pool;
 mod readiness;
 
 use std::collections::BTreeSet;
@@ -13,10 +12,10 @@ use common_live::LiveViewMember;
 use common_server::admin::ReadinessConditionHandle;
 use common_server::drain::IntoRoleResult;
 use indexer_ingest::IngestorMonitor;
+use pool_discovery::{Departure, PoolControl};
 use proto_api::v1::picker_server;
 use router_admin::{DrainFollower, PoolAdmin};
 use router_decision::{Decider, DepartedEndpointRemover, PickerSettings, Scorers};
-use router_discovery::{Departure, PoolControl};
 use router_ext_proc::StreamStats;
 use router_pick_api::{PICK_CHOICES, PickHandler, PickService};
 use scorer_server::{ExtraServices, GrpcSettings};
@@ -24,8 +23,8 @@ use services_config::Config;
 use services_overview::{Overview, PickerStatusSources};
 use tokio::sync::{mpsc, watch};
 
-pub(super) use self::pick_http::routes_without_picker;
-pub(crate) use self::pool::{Pool, reload_pool};
+use super::overview::host_name;
+use super::pool::{Pool, reload_pool};
 use super::process::ports::{bind_grpc, bound_url};
 use super::{Process, ReloadedConfigReceiver};
 
@@ -293,10 +292,4 @@ pub(super) fn picker_settings(config: &Config) -> PickerSettings {
         name: host_name(),
         ..config.epp.clone()
     }
-}
-
-/// The host name, which is the pod's name in Kubernetes; empty if it cannot be read.
-pub(super) fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().to_owned()
 }

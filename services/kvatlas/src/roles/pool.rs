@@ -7,12 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use common_engine::{Descriptions, EngineApiKey};
 use indexer_ingest::IngestorMonitor;
-use router_decision::PickerSettings;
-use router_discovery::{
+use pool_discovery::{
     DeletionCosts, Departure, Discovery, EndpointLists, PoolControl, PoolView, SystemResolver,
     follow_files, follow_kubernetes, follow_several,
 };
-use router_monitor::Engines;
+use pool_monitor::Engines;
 use services_config::{
     Config, configured_endpoints, kubernetes_pools, manifest_pools, pool_strategy,
 };
@@ -55,7 +54,7 @@ impl Pool {
 
         let deletion_costs = section.pool.deletion_cost.then(watch::Sender::default);
         let (discovery, departures) =
-            follow_source(section, manifests, deletion_costs.as_ref()).await?;
+            follow_source(config, manifests, deletion_costs.as_ref()).await?;
         let resolver = Arc::new(SystemResolver);
         let (mut discovery, control) = PoolControl::start(discovery, named, resolver).await;
         control.set_scheme(section.pool.scheme);
@@ -114,23 +113,23 @@ pub(crate) async fn reload_pool(control: &PoolControl, config: &Config) {
 
 /// A fixed pool has no departures.
 async fn follow_source(
-    section: &PickerSettings,
+    config: &Config,
     manifests: Vec<PathBuf>,
     deletion_costs: Option<&watch::Sender<DeletionCosts>>,
 ) -> Result<(Discovery, Option<mpsc::Receiver<Departure>>)> {
-    let (discovery, departures) = if section.is_in_kubernetes() {
-        follow_cluster(section, deletion_costs)
+    let (discovery, departures) = if config.epp.is_in_kubernetes() {
+        follow_cluster(config, deletion_costs)
             .await
             .context("epp.kubernetes")?
     } else if !manifests.is_empty() {
-        follow_manifests(section, &manifests)
+        follow_manifests(config, &manifests)
             .await
             .context("epp.manifests")?
     } else {
         let view = PoolView {
             pool: FIXED_POOL.to_owned(),
             synced: true,
-            strategy: pool_strategy(section.strategy),
+            strategy: pool_strategy(config.epp.strategy),
             ..PoolView::default()
         };
         return Ok((Discovery::fixed(view), None));
@@ -139,20 +138,20 @@ async fn follow_source(
 }
 
 async fn follow_cluster(
-    section: &PickerSettings,
+    config: &Config,
     deletion_costs: Option<&watch::Sender<DeletionCosts>>,
 ) -> Result<FollowedSource> {
     let mut pools = Vec::new();
-    for mut settings in kubernetes_pools(section) {
+    for mut settings in kubernetes_pools(&config.epp) {
         settings.deletion_costs = deletion_costs.map(watch::Sender::subscribe);
         pools.push(follow_kubernetes(settings).await?);
     }
     Ok(follow_several(pools))
 }
 
-async fn follow_manifests(section: &PickerSettings, paths: &[PathBuf]) -> Result<FollowedSource> {
+async fn follow_manifests(config: &Config, paths: &[PathBuf]) -> Result<FollowedSource> {
     let mut pools = Vec::new();
-    for settings in manifest_pools(section, paths) {
+    for settings in manifest_pools(&config.epp, paths) {
         pools.push(follow_files(settings).await?);
     }
     Ok(follow_several(pools))

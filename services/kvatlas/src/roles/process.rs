@@ -25,7 +25,7 @@ use common_server::metrics::Metrics;
 use common_server::port::BoundPort;
 use common_server::reload::reload_on_hangup;
 use indexer_store::LoadProgress;
-use router_discovery::PoolView;
+use pool_discovery::PoolView;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use services_commands::{Cli, ParsedRoleFlags};
 use services_config::{Config, ConfigArgs, ConfigFile, Role};

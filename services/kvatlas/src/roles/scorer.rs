@@ -1,7 +1,6 @@
 //! `kvatlas scorer`: a replica of each store, gRPC and HTTP.
 
 mod catch_up;
-mod in_process;
 mod models;
 mod peers;
 
@@ -16,7 +15,6 @@ use common_server::config::ByteSize;
 use common_server::port::BoundPort;
 use indexer_store::{IndexWatch, StoreSource};
 use proto_model::Revision;
-use router_decision::ScorerApi;
 use scorer_index::IndexLimits;
 use scorer_prompt::ModelLibrary;
 use scorer_server::{
@@ -29,15 +27,13 @@ use services_overview::{
 };
 
 use self::catch_up::CatchUp;
-use self::in_process::InProcessScorer;
 use self::models::wait_for_tokenizers;
 use self::peers::FollowedPeer;
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, OverviewRoleHandles};
-use super::picker::routes_without_picker;
 use super::process::READINESS_TICK;
 use super::process::ports::{answer_http, bind_admin, bind_grpc, bind_sgl_router, bound_url};
-use super::{Process, freed_memory};
+use super::{Process, freed_memory, no_picker};
 
 pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> {
     let store_nodes = Arc::<StoreNodeStatuses>::default();
@@ -84,7 +80,7 @@ pub(crate) async fn start(config: &Config, process: &mut Process) -> Result<()> 
         process.spawn_until_stop("other scorers", catch_up.run());
     }
 
-    let routes = overview::routes(config, process, &overview).merge(routes_without_picker());
+    let routes = overview::routes(config, process, &overview).merge(no_picker::routes());
     role.spawn(process, routes, ExtraServices::default());
 
     let library = Arc::clone(scorer.models().library());
@@ -112,7 +108,7 @@ fn sources(config: &Config) -> Vec<StoreSource> {
 
 /// A scorer whose ports are bound.
 pub(crate) struct ScorerRole {
-    scorer: Arc<Scorer>,
+    pub(super) scorer: Arc<Scorer>,
     watches: Vec<Arc<dyn IndexWatch>>,
     /// One per store, in the same order.
     replica_gates: Vec<ReadinessConditionHandle>,
@@ -123,7 +119,7 @@ pub(crate) struct ScorerRole {
     peers: Vec<FollowedPeer>,
     /// Runs the gRPC and HTTP servers.
     runtime: ScoringRuntime,
-    routes: Arc<Routes>,
+    pub(super) routes: Arc<Routes>,
     reports: Arc<Reports>,
     /// Appends routes to the stores; `None` if routes are refused.
     route_writing: Option<RouteWriterTask>,
@@ -235,16 +231,6 @@ impl ScorerRole {
             scorer: Arc::clone(&self.scorer),
             descriptions,
         }
-    }
-
-    /// The scorer's interface for a picker in this process. Unless the index is only in memory, it may
-    /// have the routes of other pickers and of earlier processes.
-    pub(crate) fn in_process(&self, is_index_in_memory: bool) -> Arc<dyn ScorerApi> {
-        Arc::new(InProcessScorer {
-            is_index_in_memory,
-            scorer: Arc::clone(&self.scorer),
-            routes: Arc::clone(&self.routes),
-        })
     }
 
     /// Starts following and serving. The HTTP port also serves `more_routes`, and the gRPC port

@@ -8,6 +8,7 @@
 //! The roles use the same interfaces as they would across processes.
 
 mod announced;
+mod in_process;
 mod prompts_file;
 mod saved_commands;
 
@@ -28,16 +29,17 @@ use services_overview::{RoundRobinComparison, StoreNodeStatuses};
 
 use self::prompts_file::prompts_file;
 use self::saved_commands::CommandsFile;
-use super::Process;
 use super::epp::EppRole;
 use super::gateway::GatewayRole;
 use super::ingestor::{IngestorRole, follow_engines};
 use super::open_store::{OpenStore, watch_members};
 use super::overview::{self, OverviewRoleHandles};
-use super::picker::{Picker, Pool, picker_settings, routes_without_picker};
+use super::picker::{Picker, picker_settings};
+use super::pool::Pool;
 use super::process::ports::bind_admin;
 use super::scorer::{ScorerRole, TokenizerWaiter};
 use super::warm_up::{WarmUpReadinessWaiter, wait_briefly};
+use super::{Process, no_picker};
 
 /// How long startup waits for the pool's source to sync.
 const POOL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -231,7 +233,7 @@ impl Standalone {
                 role.picker().routes(&overview),
                 role.picker().grpc_services(),
             ),
-            None => (routes_without_picker(), ExtraServices::default()),
+            None => (no_picker::routes(), ExtraServices::default()),
         };
         let routes = self
             .ingestor
@@ -377,7 +379,8 @@ impl PickerRole {
     ) -> Result<Self> {
         let settings = picker_settings(config);
         let scorers = if settings.scorers.is_empty() {
-            Scorers::in_process(scorer.in_process(is_index_in_memory(config)), &settings)
+            let own = in_process::InProcessScorer::new(&scorer, is_index_in_memory(config));
+            Scorers::in_process(Arc::new(own), &settings)
         } else {
             Scorers::start(settings)
         };

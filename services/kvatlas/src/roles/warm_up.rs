@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::admin::ReadinessConditionHandle;
-use router_monitor::Engines;
+use pool_monitor::Engines;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Process;
-use super::picker::Pool;
+use super::pool::Pool;
 use super::scorer::TokenizerWaiter;
 
 /// How long callers that do not wait for readiness are held back.

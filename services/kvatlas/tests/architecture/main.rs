@@ -105,6 +105,29 @@ fn crate_dependencies_follow_the_layering_rules() {
 }
 
 #[test]
+fn roles_of_the_index_do_not_import_the_router() {
+    let sources = sources::rust_files(&root());
+    let mut faults = Vec::new();
+
+    for role in rules::INDEX_ROLES {
+        let module = format!("services/kvatlas/src/roles/{role}");
+        let mut files = sources
+            .iter()
+            .filter(|file| file.path.starts_with(&module))
+            .peekable();
+        assert!(files.peek().is_some(), "{module} does not exist");
+
+        for file in files {
+            let imports = [" router_", "(router_", "::picker::"].into_iter();
+            let found = imports.filter(|import| file.text.contains(import));
+            faults.extend(found.map(|import| format!("{} has {import}", file.path)));
+        }
+    }
+
+    assert_none("the router in the index's roles", &faults);
+}
+
+#[test]
 fn product_crates_do_not_depend_on_loadtest_crates() {
     let workspace = Workspace::read();
 
@@ -276,6 +299,7 @@ fn the_architecture_page_names_files_that_exist() {
     let folders = [
         "common/",
         "proto/",
+        "pool/",
         "indexer/",
         "scorer/",
         "router/",

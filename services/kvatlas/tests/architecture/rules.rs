@@ -1,11 +1,12 @@
 //! The rules, as tables. A new crate or library gets its row here first.
 
 /// Crates without a runtime, sockets or clocks.
-pub(crate) const SYNC_CORES: [&str; 5] = [
+pub(crate) const SYNC_CORES: [&str; 6] = [
     "proto-model",
     "indexer-state",
     "scorer-index",
     "scorer-prompt",
+    "pool-load",
     "router-cost",
 ];
 
@@ -34,6 +35,18 @@ pub(crate) const FOREIGN_TLS: [&str; 5] = [
 
 /// The modules of `router/decision` that are the steps of a decision, in their order.
 pub(crate) const DECISION_STEPS: [&str; 5] = ["admit", "filter", "prefix", "choose", "commit"];
+
+/// The modules of `services/kvatlas/src/roles` that the index's roles consist of.
+pub(crate) const INDEX_ROLES: [&str; 8] = [
+    "ingestor",
+    "no_picker",
+    "open_store",
+    "pool",
+    "process",
+    "scorer",
+    "store",
+    "warm_up",
+];
 
 /// A crate's `src`, or a module's folder, whose modules import each other in one direction.
 pub(crate) struct ModuleOrder {
@@ -589,19 +602,21 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &["indexer-state"],
         ),
         OPENAI => (&["proto-api"], &[]),
-        "router-cost" => (&["proto-model"], &[]),
-        "router-discovery" => (&["proto-model", SERVER, ENGINE], &["simulator"]),
-        "router-monitor" => (
-            &["router-cost", "router-discovery", SERVER, ENGINE],
+        "pool-load" => (&[], &[]),
+        "pool-discovery" => (&["proto-model", SERVER, ENGINE], &["simulator"]),
+        "pool-monitor" => (
+            &["pool-load", "pool-discovery", SERVER, ENGINE],
             &[SCRIPTED_ENGINE],
         ),
+        "router-cost" => (&["proto-model", "pool-load"], &[]),
         // Its tests of P2P sources also go through `Pick`, with the same double of a scorer.
         "router-decision" => (
             &[
                 "proto-api",
                 "router-cost",
-                "router-discovery",
-                "router-monitor",
+                "pool-load",
+                "pool-discovery",
+                "pool-monitor",
                 OPENAI,
                 LIVE,
                 SERVER,
@@ -610,14 +625,14 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &["router-pick-api", "simulator"],
         ),
         "router-ext-proc" => (
-            &["router-decision", "router-monitor", OPENAI, SERVER],
+            &["router-decision", "pool-monitor", OPENAI, SERVER],
             &[ENGINE],
         ),
         "router-gateway" => (
             &[
                 "router-decision",
-                "router-discovery",
-                "router-monitor",
+                "pool-discovery",
+                "pool-monitor",
                 OPENAI,
                 SERVER,
                 ENGINE,
@@ -628,8 +643,8 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
             &[
                 "proto-api",
                 "router-decision",
-                "router-discovery",
-                "router-monitor",
+                "pool-discovery",
+                "pool-monitor",
                 OPENAI,
                 SERVER,
             ],
@@ -640,9 +655,10 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "proto-model",
                 "proto-api",
                 "router-cost",
+                "pool-load",
                 "router-decision",
-                "router-discovery",
-                "router-monitor",
+                "pool-discovery",
+                "pool-monitor",
                 LIVE,
                 SERVER,
                 ENGINE,
@@ -661,7 +677,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store-raft",
                 "indexer-store-redis",
                 "router-decision",
-                "router-discovery",
+                "pool-discovery",
                 "router-gateway",
                 "scorer-prompt",
                 "scorer-server",
@@ -678,7 +694,7 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store-raft",
                 "router-admin",
                 "router-decision",
-                "router-monitor",
+                "pool-monitor",
                 "scorer-analytics",
                 "scorer-server",
                 ENGINE,
@@ -695,9 +711,9 @@ pub(crate) fn imports_of(package: &str) -> Option<Allowed> {
                 "indexer-store-raft",
                 "router-admin",
                 "router-decision",
-                "router-discovery",
+                "pool-discovery",
                 "router-gateway",
-                "router-monitor",
+                "pool-monitor",
                 OPENAI,
                 "scorer-analytics",
                 "scorer-prompt",
@@ -749,7 +765,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
             "indexer-store",
             "indexer-store-raft",
             "indexer-store-redis",
-            "router-monitor",
+            "pool-monitor",
         ],
         "serde-saphyr" => &["common-server"],
         // Servers with limits of their own; engines asked.
@@ -769,7 +785,7 @@ pub(crate) fn owners_of(library: &str) -> Option<&'static [&'static str]> {
         "rcgen" => &["common-server", "router-ext-proc"],
         "openraft" | "openraft-rt-tokio" | "sled" => &["indexer-store-raft"],
         "redis" => &["indexer-store-redis"],
-        "kube" | "k8s-openapi" => &["router-discovery"],
+        "kube" | "k8s-openapi" => &["pool-discovery"],
         _ => return None,
     })
 }
@@ -787,7 +803,7 @@ const ENVIRONMENT: &[&str] = &["\"std::env::var\"", "\"std::env::vars\""];
 const CLOCKS: &[&str] = &["std::time::SystemTime::now", "std::time::Instant::now"];
 
 /// `scorer-prompt` is not among them: chat templates may ask for the date.
-pub(crate) const CLIPPY_FILES: [ClippyFile; 7] = [
+pub(crate) const CLIPPY_FILES: [ClippyFile; 8] = [
     ClippyFile {
         file: "common/server/clippy.toml",
         may_lift: ENVIRONMENT,
@@ -806,6 +822,7 @@ pub(crate) const CLIPPY_FILES: [ClippyFile; 7] = [
     },
     sync_core("proto/model/clippy.toml"),
     sync_core("scorer/index/clippy.toml"),
+    sync_core("pool/load/clippy.toml"),
     sync_core("router/cost/clippy.toml"),
     ClippyFile {
         file: "indexer/state/clippy.toml",

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use router_admin::EndpointListing;
+use pool_monitor::EndpointListing;
 use router_decision::QueuedModel;
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_live::{LiveViewHub, LiveViewMember, StatusSections};
-use router_monitor::{Engine, Engines};
+use pool_monitor::{Engine, Engines};
 use scorer_analytics::{EngineCounterIncrease, PromptTokenCounts};
 use scorer_server::{CacheCounters, EngineCacheCounterSample, Scorer, SilenceCheck};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use router_admin::{EndpointListing, ListedLoad, PoolAdmin};
-use router_monitor::{Engine, EngineState, PoolSnapshot};
+use pool_monitor::{EndpointListing, Engine, EngineState, ListedLoad, PoolSnapshot};
+use router_admin::PoolAdmin;
 
 use super::status::{
     EndpointLoad, PickerPool, PickerPools, PickerQueueStatus, SaturatedModel, Status,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common_server::finding::some_names;
-use router_admin::{EndpointListing, PoolListing};
+use pool_monitor::{EndpointListing, PoolListing};
 
 use super::processes::{ProcessState, Processes};
 use super::rate_limiter::{STATUS_INTERVAL, pools_pause_max};

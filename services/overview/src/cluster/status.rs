@@ -10,7 +10,7 @@ use bytes::Bytes;
 use common_live::StatusSections;
 use common_server::finding::Finding;
 use indexer_ingest::IngestReport;
-use router_admin::EndpointListing;
+use pool_monitor::EndpointListing;
 use router_decision::QueuedModel;
 use scorer_server::QueryTotals;
 use serde::de::DeserializeOwned;

@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use indexer_ingest::IngestReport;
+use pool_monitor::PoolListing;
 use proto_api::Candidate;
-use router_admin::PoolListing;
 
 use super::pooled::pooled_engines;
 use crate::names::{address_of, cluster_of};

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use indexer_ingest::IngestReport;
+use pool_monitor::PoolListing;
 use proto_api::v1::EndpointInfo;
-use router_admin::PoolListing;
 
 use super::{Departures, EngineCoverage};
 use crate::names::publisher_name;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use indexer_ingest::{EventSocketAvailability, IngestReport, ReportedEngine};
-use router_admin::{EndpointListing, PoolListing};
+use pool_monitor::{EndpointListing, PoolListing};
 
 use crate::names::{address_of, cluster_of};
 

@@ -1,8 +1,8 @@
 //! The parts that several JSON answers share, and those that commands read again.
 
 use common_server::finding::Finding;
+use pool_monitor::PoolListing;
 use proto_api::v1::{EndpointInfo, PeerStats, StatsResponse};
-use router_admin::PoolListing;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterProcess, Processes};

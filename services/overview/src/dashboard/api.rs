@@ -12,8 +12,9 @@ use axum::{Extension, Router};
 use common_server::access::Caller;
 use common_server::finding::{Finding, summarize};
 use futures::future::BoxFuture;
+use pool_monitor::PoolListing;
 use proto_api::Failure;
-use router_admin::{IndexLister, IndexedEngine, PoolLister, PoolListing};
+use router_admin::{IndexLister, IndexedEngine, PoolLister};
 use scorer_analytics::history::{DashboardDataPoint, History, Resolution, SAMPLE_S, SeriesScope};
 use serde::{Deserialize, Serialize};
 

@@ -121,7 +121,7 @@ pub(super) fn diagnose(
 #[cfg(test)]
 mod tests {
     use indexer_ingest::{ReportedEngine, ReportedFinding, ReportedPublisher};
-    use router_admin::PoolListing;
+    use pool_monitor::PoolListing;
     use serde_json::json;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Checks of pickers' pools.
 
 use common_server::finding::{Finding, FindingKind, Level, some_names};
-use router_admin::{EndpointListing, ListedPeer, PoolListing};
+use pool_monitor::{EndpointListing, ListedPeer, PoolListing};
 
 /// Findings for engines that are not up or hide their load, and for those about which pickers disagree.
 pub(super) fn diagnose(pool: &PoolListing) -> Vec<Finding> {

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Formatter};
 
-use router_monitor::EngineMetricsSample;
+use pool_monitor::EngineMetricsSample;
 use simulator::engine::EngineConfig;
 
 /// An engine's gauges, and its counters since its start.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_engine::ModelList;
+use pool_discovery::{PeerSettings, PoolEndpoint, PoolView};
+use pool_monitor::{EngineId, Engines};
 use router_decision::{Decide as _, Decider};
-use router_discovery::{PeerSettings, PoolEndpoint, PoolView};
-use router_monitor::{EngineId, Engines};
 use serde_json::json;
 use tokio::sync::watch;
 

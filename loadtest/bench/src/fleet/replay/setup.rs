@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use router_discovery::Strategy;
+use pool_discovery::Strategy;
 use simulator::engine::EngineConfig;
 
 use super::SCRAPE_SECONDS;

@@ -110,7 +110,7 @@ impl KvatlasVariant {
             Self::AdmitByCache => pickers.admit_by_cache = true,
             Self::ByLoad => pickers.by_load = true,
             Self::AllCandidates => {
-                pickers.all_candidates = setup.engines > router_cost::COMPARED_WHOLE_MAX;
+                pickers.all_candidates = setup.engines > pool_load::COMPARED_WHOLE_MAX;
             }
         }
         (changed.pickers != setup.pickers).then_some(changed)

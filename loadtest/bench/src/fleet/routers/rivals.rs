@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
+use pool_load::Load;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use router_cost::Load;
 use simulator::engine::StepCostModel;
 
 use super::router::{Arrival, EngineView, Router};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use router_cost::{AdapterId, Adapters};
+use pool_load::{AdapterId, Adapters};
 
 use super::index::SimulatedRouteIndex;
 use super::router::{Arrival, Router};

@@ -82,7 +82,7 @@ impl ApiServer {
     /// Knows every kind that a picker reads.
     pub(crate) async fn start() -> Self {
         let store = Store {
-            installed: router_discovery::watched_resources()
+            installed: pool_discovery::watched_resources()
                 .iter()
                 .map(|(group, resource)| key(group, resource))
                 .collect(),

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use router_discovery::DeletionCost::{Drained, Tokens, TokensAtLeast};
-use router_discovery::{DeletionCost, DeletionCosts};
+use pool_discovery::DeletionCost::{Drained, Tokens, TokensAtLeast};
+use pool_discovery::{DeletionCost, DeletionCosts};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

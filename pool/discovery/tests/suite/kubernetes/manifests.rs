@@ -1,6 +1,6 @@
 //! What the manifests of the cluster ask for, as they change.
 
-use router_discovery::{Criticality, DeclaredBlockHashing, PoolGroup, PoolView, Strategy};
+use pool_discovery::{Criticality, DeclaredBlockHashing, PoolGroup, PoolView, Strategy};
 use serde_json::{Value, json};
 
 use crate::kubernetes::api_server::ApiServer;

@@ -155,8 +155,8 @@ async fn optional_crd_is_followed_only_while_it_is_installed() {
 
     world.server.apply(policy("precise", "qwen", 64));
     world.server.install(POLICIES, true);
-    let tracking = |view: &router_discovery::PoolView| {
-        matches!(view.strategy, router_discovery::Strategy::Tracking(_))
+    let tracking = |view: &pool_discovery::PoolView| {
+        matches!(view.strategy, pool_discovery::Strategy::Tracking(_))
     };
     world.view(tracking).await;
 
@@ -211,7 +211,7 @@ async fn missing_pool_is_awaited_and_the_error_lists_existing_pools() {
 #[tokio::test]
 async fn kinds_of_older_releases_need_no_grant() {
     let server = ApiServer::start().await;
-    let older = router_discovery::watched_resources()
+    let older = pool_discovery::watched_resources()
         .into_iter()
         .filter(|(group, _)| *group == "inference.networking.x-k8s.io");
     for (group, plural) in older {

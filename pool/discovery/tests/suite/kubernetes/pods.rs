@@ -159,7 +159,7 @@ async fn leader_worker_set_leader_tracks_its_workers_addresses() {
         pod
     };
     let has_nodes = |expected: [&'static str; 2]| {
-        move |view: &router_discovery::PoolView| {
+        move |view: &pool_discovery::PoolView| {
             let nodes = view
                 .endpoints
                 .iter()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_discovery::{
+use pool_discovery::{
     Departure, Discovery, KubernetesSettings, PoolGroup, PoolView, SourceStatus, follow_kubernetes,
 };
 use serde_json::{Value, json};
@@ -116,7 +116,7 @@ impl World {
 }
 
 pub(crate) fn shown(view: &PoolView) -> Vec<String> {
-    let show = |e: &Arc<router_discovery::PoolEndpoint>| format!("{} {}", e.name, e.address);
+    let show = |e: &Arc<pool_discovery::PoolEndpoint>| format!("{} {}", e.name, e.address);
     view.endpoints.iter().map(show).collect()
 }
 

@@ -1,7 +1,8 @@
 //! Every error that a manifest can have, with its message.
 
+use pool_discovery::{FileSettings, ManifestOrigin, follow_files};
+
 use super::folder::Folder;
-use router_discovery::{FileSettings, ManifestOrigin, follow_files};
 
 const POOL: &str = "apiVersion: inference.networking.x-k8s.io/v1alpha2
 kind: InferencePool

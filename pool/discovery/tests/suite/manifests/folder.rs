@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use router_discovery::FileSettings;
+use pool_discovery::FileSettings;
 
 pub(crate) struct Folder {
     folder: tempfile::TempDir,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use router_discovery::{Discovery, FileSettings, PoolView, Strategy, follow_files};
+use pool_discovery::{Discovery, FileSettings, PoolView, Strategy, follow_files};
 
 use super::folder::{Folder, manifest};
 

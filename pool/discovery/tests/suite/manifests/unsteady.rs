@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use router_discovery::{Discovery, FileSettings, SourceStatus, follow_files};
+use pool_discovery::{Discovery, FileSettings, SourceStatus, follow_files};
 
 use super::folder::{Folder, manifest};
 use super::reload::{addresses, endpoints, refused, settings, view};

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pool_monitor::{Engine, KeepPollingGuard};
 use router_cost::PrefillEndReason;
-use router_monitor::{Engine, KeepPollingGuard};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -118,8 +118,9 @@ impl HiddenRequest {
 
 #[cfg(test)]
 mod tests {
-    use router_cost::{InFlightLoad, Load, Policy, SentRequest};
-    use router_monitor::EngineMetricsSample;
+    use pool_load::{InFlightLoad, Load, Policy};
+    use pool_monitor::EngineMetricsSample;
+    use router_cost::SentRequest;
 
     use super::*;
 

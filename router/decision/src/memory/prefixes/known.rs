@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use common_openai::PromptHashes;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
-use router_monitor::EngineId;
+use pool_monitor::EngineId;
 use tokio::time::Instant;
 
 use super::recipients::{Recipient, Recipients};

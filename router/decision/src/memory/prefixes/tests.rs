@@ -1,5 +1,5 @@
 use common_openai::PrefixHash;
-use router_monitor::EngineMetricsSample;
+use pool_monitor::EngineMetricsSample;
 
 use super::known::{CROWDED_HASHES, HASHES_MAX};
 use super::*;

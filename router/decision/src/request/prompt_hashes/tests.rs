@@ -1,15 +1,14 @@
 use std::time::Duration;
 
+use common_openai::{BodyDecoder, Headers, MULTIMODAL_ITEM_BYTES};
+use pool_discovery::PoolView;
 use proto_api::PromptCheckpoint;
-use router_discovery::PoolView;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::*;
 use crate::Subset;
 use crate::request::BodyParseDepth;
-use common_openai::MULTIMODAL_ITEM_BYTES;
-use common_openai::{BodyDecoder, Headers};
 
 const CHAT: &str = "/v1/chat/completions";
 

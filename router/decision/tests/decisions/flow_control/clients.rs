@@ -1,7 +1,7 @@
 //! One client's or model's requests do not cost another its turn.
 
+use pool_discovery::{HOP_HEADER, PeerSettings, PoolEndpoint};
 use router_decision::{ApiKeyRequestLimit, ClientOrigin, KnownClient, TenantHash};
-use router_discovery::{HOP_HEADER, PeerSettings, PoolEndpoint};
 
 use super::*;
 

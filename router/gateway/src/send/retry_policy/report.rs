@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use router_monitor::{Outcome, PathFault};
+use pool_monitor::{Outcome, PathFault};
 
 use super::{AttemptHealthVerdict, BLAMELESS};
 

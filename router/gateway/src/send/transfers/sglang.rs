@@ -4,8 +4,8 @@
 use std::pin::pin;
 
 use common_openai::TransferBodyBuilder;
+use pool_monitor::PairWait;
 use router_decision::{KvTransferPlan, Prefill, RANK_HEADER, RequestEvent};
-use router_monitor::PairWait;
 use tokio::time::{sleep, timeout};
 
 use super::{TRANSFER_STEP_MAX, WATCH_INTERVAL, until_first_token, with_prefill_half};

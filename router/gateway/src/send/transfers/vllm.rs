@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common_openai::{End, ResponseTap, TransferBodyBuilder, TransferId};
+use pool_monitor::{Engine, Outcome, Path, PathFault};
 use router_decision::{KvTransferPlan, P2pSource, PREFILL_HEADER, Prefill, RequestEvent};
-use router_monitor::{Engine, Outcome, Path, PathFault};
 use tokio::time::{Instant, timeout};
 
 use super::{TRANSFER_STEP_MAX, until_first_token, watched, with_prefill_half};

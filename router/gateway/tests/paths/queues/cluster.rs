@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use common_live::LiveViewHub;
+use pool_discovery::{Discovery, PoolEndpoint, PoolView, Strategy};
+use pool_monitor::{Engines, MonitorSettings};
 use proto_api::{Failure, FailureKind, v1};
 use router_decision::{Decider, PickerSettings, ScorerApi, ScorerRequest, Scorers};
-use router_discovery::{Discovery, PoolEndpoint, PoolView, Strategy};
 use router_gateway::{Gateway, GatewaySettings, Keys};
-use router_monitor::{Engines, MonitorSettings};
 use tokio::time::Instant;
 
 use super::scenario::{PickerId, Scenario, Tenant};

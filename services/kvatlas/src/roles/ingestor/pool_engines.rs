@@ -11,14 +11,14 @@ use indexer_ingest::{
     EngineCondition, EngineOutage, EventSocketAvailability, IngestorMonitor, ListedPool,
     PoolEngine, RankSockets,
 };
-use router_discovery::PoolControl;
-use router_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
+use pool_discovery::PoolControl;
+use pool_monitor::{Engine, EngineState, Engines, MonitorSettings, PoolSnapshot};
 use services_config::Config;
 use services_overview::{FIXED_POOL, Overview, examine_pool_problems, publish_pool};
 use tokio::time::{sleep, timeout};
 
 use crate::roles::ReloadedConfigReceiver;
-use crate::roles::picker::{Pool, reload_pool};
+use crate::roles::pool::{Pool, reload_pool};
 
 /// How often the engines' health and the pool's problems are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -54,20 +54,6 @@ pub(super) fn routes(service: PickService) -> Router {
         .with_state(service)
 }
 
-/// The same paths for a process that has no picker. They answer with advice.
-pub(crate) fn routes_without_picker() -> Router {
-    let refuse = post(async || {
-        let message = "this process has no picker: give it engines (--endpoint HOST:PORT), or \
-                       let callers bring them (--endpoint candidates), or ask `kvatlas epp`";
-        HttpFailure::from(Failure::new(FailureKind::FailedPrecondition, message))
-    });
-
-    Router::new()
-        .route("/v1/pick", refuse.clone())
-        .route("/v1/pick/batch", refuse.clone())
-        .route("/v1/pick/report", refuse)
-}
-
 async fn refuse_excess(
     State(waits): State<Arc<LongWaitLimiter>>,
     request: Request,

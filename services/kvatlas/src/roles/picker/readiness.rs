@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::admin::ReadinessConditionHandle;
+use pool_discovery::{PoolView, Strategy};
 use router_decision::Scorers;
-use router_discovery::{PoolView, Strategy};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

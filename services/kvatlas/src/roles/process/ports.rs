@@ -19,7 +19,7 @@ use common_server::listener::ListenerSettings;
 use common_server::port::{BoundPort, PortError};
 use common_server::tls::TlsSource;
 use futures::FutureExt;
-use router_discovery::TokenReviewer;
+use pool_discovery::TokenReviewer;
 use services_config::{Config, Role};
 use services_overview::is_dashboard_file;
 use tokio::sync::OnceCell;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use common_engine::EngineClient;
-use router_discovery::{KEYS_PATH, PeerSettings};
+use pool_discovery::{KEYS_PATH, PeerSettings};
 use scorer_server::{
     GatewaySampleSource, PeerGateways, PeerSample, PeerScorerSettings, Scorer, ScorerSampleSource,
     follow_peer,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use common_server::finding::FindingKind;
 use indexer_ingest::{FindingText, IngestorMonitor};
 use ipnet::IpNet;
-use router_discovery::{AnnouncedEngines, ConnectedEventPublisher, PoolControl};
+use pool_discovery::{AnnouncedEngines, ConnectedEventPublisher, PoolControl};
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

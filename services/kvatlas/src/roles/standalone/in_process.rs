@@ -9,10 +9,23 @@ use proto_api::{Failure, ScoreQuery, v1};
 use router_decision::{ScorerApi, ScorerRequest};
 use scorer_server::{Routes, Rpc, Scorer};
 
+use crate::roles::scorer::ScorerRole;
+
 pub(super) struct InProcessScorer {
-    pub(super) is_index_in_memory: bool,
-    pub(super) scorer: Arc<Scorer>,
-    pub(super) routes: Arc<Routes>,
+    /// Otherwise the index may have the routes of other pickers and of earlier processes.
+    is_index_in_memory: bool,
+    scorer: Arc<Scorer>,
+    routes: Arc<Routes>,
+}
+
+impl InProcessScorer {
+    pub(super) fn new(role: &ScorerRole, is_index_in_memory: bool) -> Self {
+        Self {
+            is_index_in_memory,
+            scorer: Arc::clone(&role.scorer),
+            routes: Arc::clone(&role.routes),
+        }
+    }
 }
 
 #[async_trait]

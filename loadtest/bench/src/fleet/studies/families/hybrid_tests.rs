@@ -16,7 +16,7 @@ use crate::fleet::traffic::trace::Trace;
 const REQUESTS: usize = 400;
 const USERS: f64 = 40.0;
 const SMALL_POOL: usize = 8;
-const SHORTLISTED_POOL: usize = router_cost::COMPARED_WHOLE_MAX + 8;
+const SHORTLISTED_POOL: usize = pool_load::COMPARED_WHOLE_MAX + 8;
 
 /// The most that engines may compute with events, as a multiple of what they compute without.
 const COMPUTED_RATIO_MAX: f64 = 1.05;
