@@ -31,16 +31,16 @@ use std::time::Duration;
 use common_server::finding::FindingReporter;
 use futures::future::{BoxFuture, select_all};
 use parking_lot::Mutex;
+use search::{AncestorSearch, FoundAncestors};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use crate::inbox::{PromptDemandLevel, ScoredPromptInbox};
 use crate::metrics::ScorerMetrics;
-use crate::resolve::ModelNameResolver;
+use crate::resolve::ScoringContext;
 use crate::routes::Routes;
 use crate::scorer::Scorer;
-use search::{AncestorSearch, FoundAncestors};
 
 /// How often old prompts are dropped, lost answers are noticed, and findings are renewed.
 const TICK: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, (
     let replicas = scorer.scoring().replicas().iter();
     let linker = OrphanBlockLinker {
         outboxes: replicas.map(|_| LinkAnswerOutbox::new()).collect(),
-        resolver: Arc::clone(&scorer.scoring().resolver),
+        context: Arc::clone(&scorer.scoring().context),
         inbox,
         metrics: scorer.metrics().clone(),
         routes,
@@ -72,7 +72,7 @@ pub fn link_blocks(scorer: &Scorer, routes: Arc<Routes>) -> BoxFuture<'static, (
 }
 
 struct OrphanBlockLinker {
-    resolver: Arc<ModelNameResolver>,
+    context: Arc<ScoringContext>,
     inbox: Arc<ScoredPromptInbox>,
     metrics: ScorerMetrics,
     routes: Arc<Routes>,
@@ -129,7 +129,7 @@ impl OrphanBlockLinker {
     fn tick(&self) {
         self.inbox.drop_old();
         self.search.lock().drop_old();
-        for replica in self.resolver.replicas.iter() {
+        for replica in self.context.replicas.iter() {
             replica.content().questions().renew_overdue();
         }
 
@@ -138,11 +138,11 @@ impl OrphanBlockLinker {
             .iter()
             .map(|outbox| outbox.failure.lock().clone());
         self.findings
-            .set(findings::examine(&self.resolver.engines, failures));
+            .set(findings::examine(&self.context.engines, failures));
     }
 
     fn demand(&mut self) -> PromptDemandLevel {
-        let mut replicas = self.resolver.replicas.iter();
+        let mut replicas = self.context.replicas.iter();
         if replicas.any(|replica| !replica.content().questions().is_empty()) {
             self.asked_at = Some(Instant::now());
             PromptDemandLevel::Open
@@ -155,10 +155,10 @@ impl OrphanBlockLinker {
 
     /// Searches for one time slice, and sends the answers. Returns whether more is to be searched.
     async fn search_once(&self) -> bool {
-        let resolver = Arc::clone(&self.resolver);
+        let context = Arc::clone(&self.context);
         let inbox = Arc::clone(&self.inbox);
         let search = Arc::clone(&self.search);
-        let slice = match spawn_blocking(move || search.lock().run(&inbox, &resolver)).await {
+        let slice = match spawn_blocking(move || search.lock().run(&inbox, &context)).await {
             Ok(slice) => slice,
             Err(error) => {
                 if error.is_panic() {
@@ -211,7 +211,7 @@ impl OrphanBlockLinker {
     }
 
     async fn wait_for_updates(&self, until: Instant) {
-        let replicas = self.resolver.replicas.iter();
+        let replicas = self.context.replicas.iter();
         let asked = select_all(replicas.map(|replica| Box::pin(replica.asked.notified())));
         tokio::select! {
             _ = asked => {}

@@ -7,14 +7,14 @@ use proto_api::v1::{Decision, DecisionResult};
 use proto_model::{BlockKey, Source};
 use scorer_replica::{KnownPublisher, PublisherDirectory, Replicas};
 
-use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::resolve::{ResolvedModelNames, ScoringContext};
 use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
 
 /// A picker reports a request's end within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decision) {
+pub(crate) fn note_missed_hit(context: &ScoringContext, decision: &mut Decision) {
     let Some(result) = &decision.result else {
         return;
     };
@@ -29,15 +29,15 @@ pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decis
 
     // An engine may evict a prefix while the request for it waits in its queue.
     decision.held_prefix_removed =
-        was_removed_within(&resolver.replicas, key, time_since_arrival(result));
+        was_removed_within(&context.replicas, key, time_since_arrival(result));
 
-    let view = IndexReadView::of(&resolver.replicas);
+    let view = IndexReadView::of(&context.replicas);
     let computing = decision.prefill.as_ref().unwrap_or(&result.served_by);
     decision.holders_ended =
         !decision.held_prefix_removed && have_holders_ended(&view, key, computing);
 
     let target = ResolvedModelNames::of_body(
-        resolver,
+        context,
         &view.directories(),
         &decision.model,
         None,
@@ -46,8 +46,8 @@ pub(crate) fn note_missed_hit(resolver: &ModelNameResolver, decision: &mut Decis
     );
     let bounds = target
         .ok()
-        .map(|target| target.model_at(&resolver.engines, computing))
-        .and_then(|model| UpperBoundScoreCheck::of(&resolver.engines, &model));
+        .map(|target| target.model_at(&context.engines, computing))
+        .and_then(|model| UpperBoundScoreCheck::of(&context.engines, &model));
     decision.upper_bound = bounds.is_some_and(|bounds| bounds.applies_to(computing));
 }
 

@@ -16,11 +16,10 @@ mod sampler;
 mod samples;
 mod sync;
 
+pub(crate) use key_sample::KEYS_MAX;
 pub use sampler::{KeySampler, SilentAndDepartedEngines};
+pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds};
 pub use samples::{PeerSample, PeerSamples};
 pub use sync::{
     GatewaySampleSource, PeerGateways, SampleFailure, SampleSource, ScorerSampleSource, follow_peer,
 };
-
-pub(crate) use key_sample::KEYS_MAX;
-pub(crate) use samples::{CURRENT_AGE_MAX, MatchBounds};

@@ -9,13 +9,13 @@ use crate::engines::Rendering;
 use crate::error::ScoreError;
 use crate::inbox::{ResolvedPrompt, UnresolvedPrompt};
 use crate::models::{ParsedInput, PreparedPrompt};
-use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::resolve::{ResolvedModelNames, ScoringContext};
 use crate::view::IndexReadView;
 
 /// Reads the input, resolves its model and rules, and sets the prompt up for tokenising. After an
 /// error, `unread` has the input if it is worth another try.
 pub(crate) fn prepare(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     input: Input,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
@@ -24,16 +24,16 @@ pub(crate) fn prepare(
 ) -> Result<(ResolvedModelNames, Engine, PreparedPrompt), ScoreError> {
     *unread = input.is_body().then(|| input.clone());
     if query.has_estimates() && input.is_body() {
-        fail_early_without_tokenizer(resolver, &input, &query.model, rendering)?;
+        fail_early_without_tokenizer(context, &input, &query.model, rendering)?;
     }
 
     let selects_adapter = !matches!(input, Input::Responses(_));
-    let parsed = resolver
+    let parsed = context
         .models
         .prompts()
         .parse(input, &query.document, budget)?;
     let target =
-        match ResolvedModelNames::of_query(resolver, query, rendering, &parsed, selects_adapter) {
+        match ResolvedModelNames::of_query(context, query, rendering, &parsed, selects_adapter) {
             Ok(target) => target,
             Err(error) => {
                 *unread = unread.take().or_else(|| parsed.into_plain_input());
@@ -41,7 +41,7 @@ pub(crate) fn prepare(
             }
         };
     if let ParsedInput::Text(text) = &parsed
-        && !resolver.models.is_loaded(&target.model)
+        && !context.models.is_loaded(&target.model)
     {
         *unread = Some(Input::Text(text.clone()));
     }
@@ -49,7 +49,7 @@ pub(crate) fn prepare(
     let rules = match parsed {
         // No rules apply to these, so they need not wait for the library's lock.
         ParsedInput::Tokens(_) | ParsedInput::Keys(_) => Engine::default(),
-        _ => resolver.engines.rules_for(&target.model, rendering),
+        _ => context.engines.rules_for(&target.model, rendering),
     };
 
     let PromptExtras {
@@ -62,7 +62,7 @@ pub(crate) fn prepare(
         items: items.clone(),
         salt: salt.as_ref().or_else(|| parsed.salt()).cloned(),
     };
-    let mut prepared = resolver
+    let mut prepared = context
         .models
         .prompts()
         .prepare(&target.model, rules, parsed, extras, budget)
@@ -82,12 +82,12 @@ pub(crate) fn prepare(
 }
 
 pub(crate) fn read_again(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     prompt: &UnresolvedPrompt,
 ) -> Result<ResolvedPrompt, ScoreError> {
     let UnresolvedPrompt { query, rendering } = prompt;
     let (target, _, prepared) = prepare(
-        resolver,
+        context,
         query.input.clone(),
         query,
         rendering.as_ref(),
@@ -99,24 +99,24 @@ pub(crate) fn read_again(
 
 /// Fails before the body is parsed, because an estimate does not need it.
 fn fail_early_without_tokenizer(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     input: &Input,
     model: &str,
     rendering: Option<&Rendering>,
 ) -> Result<(), ScoreError> {
-    if model.is_empty() || resolver.models.is_loaded(model) {
+    if model.is_empty() || context.models.is_loaded(model) {
         return Ok(());
     }
 
-    let view = IndexReadView::of(&resolver.replicas);
+    let view = IndexReadView::of(&context.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
     let target =
-        ResolvedModelNames::of_body(resolver, &view.directories(), model, None, false, rules)?;
-    let target = target.within(resolver, rendering);
+        ResolvedModelNames::of_body(context, &view.directories(), model, None, false, rules)?;
+    let target = target.within(context, rendering);
     // A completion may bring its token ids.
     if !matches!(input, Input::Completion(_)) {
-        let rules = resolver.engines.rules_for(&target.model, rendering);
-        resolver.models.prompts().model(&target.model, rules)?;
+        let rules = context.engines.rules_for(&target.model, rendering);
+        context.models.prompts().model(&target.model, rules)?;
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use scorer_replica::Replicas;
 
 use crate::engines::{APIS, HitDifference, RenderingId};
 use crate::missed_hits::{time_since_arrival, was_removed_within};
-use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::resolve::{ResolvedModelNames, ScoringContext};
 use crate::upper_bound::UpperBoundScoreCheck;
 use crate::view::IndexReadView;
 
@@ -63,14 +63,14 @@ enum HitVersusPrediction {
 }
 
 /// Counts the hits that agree at once, and judges the others in the background.
-pub(crate) fn check_hits(resolver: &Arc<ModelNameResolver>, decisions: &[Decision]) {
+pub(crate) fn check_hits(context: &Arc<ScoringContext>, decisions: &[Decision]) {
     let mut waiting = Vec::new();
     for hit in decisions
         .iter()
-        .filter_map(|decision| HitComparison::of(resolver, decision))
+        .filter_map(|decision| HitComparison::of(context, decision))
     {
-        if hit.agrees(&resolver.replicas) {
-            resolver
+        if hit.agrees(&context.replicas) {
+            context
                 .engines
                 .agreement
                 .count(&hit.model, hit.rendering, hit.api, None);
@@ -80,24 +80,24 @@ pub(crate) fn check_hits(resolver: &Arc<ModelNameResolver>, decisions: &[Decisio
     }
 
     if !waiting.is_empty() {
-        tokio::spawn(judge_after_events(Arc::clone(resolver), waiting));
+        tokio::spawn(judge_after_events(Arc::clone(context), waiting));
     }
 }
 
-async fn judge_after_events(resolver: Arc<ModelNameResolver>, mut waiting: Vec<HitComparison>) {
+async fn judge_after_events(context: Arc<ScoringContext>, mut waiting: Vec<HitComparison>) {
     for _ in 0..WAITS_MAX {
         tokio::time::sleep(EVENTS_WAIT).await;
-        if !IndexReadView::of(&resolver.replicas).is_live() {
+        if !IndexReadView::of(&context.replicas).is_live() {
             return;
         }
 
         waiting.retain(|hit| {
-            if !hit.is_indexed(&resolver.replicas) {
+            if !hit.is_indexed(&context.replicas) {
                 // An index that lags has missed evictions too, which would explain a shorter hit.
                 return !matches!(hit.verdict, HitVersusPrediction::Shorter(_));
             }
-            let difference = (!hit.agrees(&resolver.replicas)).then_some(&hit.counts);
-            let agreement = &resolver.engines.agreement;
+            let difference = (!hit.agrees(&context.replicas)).then_some(&hit.counts);
+            let agreement = &context.engines.agreement;
             agreement.count(&hit.model, hit.rendering, hit.api, difference);
             false
         });
@@ -129,7 +129,7 @@ impl HitVersusPrediction {
 }
 
 impl HitComparison {
-    fn of(resolver: &ModelNameResolver, decision: &Decision) -> Option<Self> {
+    fn of(context: &ScoringContext, decision: &Decision) -> Option<Self> {
         let prediction = decision.prediction.as_ref()?;
         let result = decision.result.as_ref()?;
         let chosen = decision.endpoints.first()?;
@@ -141,18 +141,18 @@ impl HitComparison {
 
         // A picker names no API if the hit says nothing about the tokenizer, as with token IDs.
         let api = APIS.iter().position(|api| *api == prediction.api)?;
-        let view = IndexReadView::of(&resolver.replicas);
+        let view = IndexReadView::of(&context.replicas);
         let target =
-            ResolvedModelNames::resolve(resolver, &view.directories(), &decision.model, None)
+            ResolvedModelNames::resolve(context, &view.directories(), &decision.model, None)
                 .ok()?;
-        let model = target.model_at(&resolver.engines, &chosen.address);
-        let rendering = resolver.engines.rendering_at(&model, &chosen.address);
+        let model = target.model_at(&context.engines, &chosen.address);
+        let rendering = context.engines.rendering_at(&model, &chosen.address);
 
         let others = [Some(chosen.requests), chosen.running, chosen.waiting];
         let is_idle = others.into_iter().flatten().all(|count| count == 0);
         let is_undisturbed = is_idle && !prediction.several_ranks;
         // While the scorer itself lowers trust, that says nothing about the engine's events.
-        let agreement = &resolver.engines.agreement;
+        let agreement = &context.engines.agreement;
         let is_suspect = agreement.is_suspect(&model, rendering, APIS[api]);
         let has_events = !decision.learning && (prediction.exact || is_suspect);
 
@@ -160,7 +160,7 @@ impl HitComparison {
             HitVersusPrediction::Same => true,
             HitVersusPrediction::Shorter(_) if target.lora.is_some() => false,
             HitVersusPrediction::Shorter(_) => {
-                let bounds = UpperBoundScoreCheck::of(&resolver.engines, &model);
+                let bounds = UpperBoundScoreCheck::of(&context.engines, &model);
                 is_undisturbed && !bounds.is_some_and(|bounds| bounds.applies_to(&chosen.address))
             }
             HitVersusPrediction::Longer(_) => {

@@ -20,16 +20,16 @@ use crate::view::{DirectoryReadGuards, IndexReadView, Warnings};
 /// The beginning of a warning.
 pub(crate) const NO_BLOCKS: &str = "no endpoint has stored blocks of model";
 
-/// The four sources of models' names.
+/// What all steps of scoring read. Each part is also a source of models' names.
 #[derive(Debug)]
-pub(crate) struct ModelNameResolver {
+pub(crate) struct ScoringContext {
     pub(crate) models: Arc<Models>,
     pub(crate) replicas: Replicas,
     pub(crate) engines: Arc<Engines>,
     pub(crate) peers: Arc<PeerSamples>,
 }
 
-impl ModelNameResolver {
+impl ScoringContext {
     pub(crate) fn new(models: Arc<Models>, replicas: Replicas, settings: EngineSettings) -> Self {
         let engines = Engines::new(settings, Arc::clone(&models), replicas.clone());
         Self {
@@ -56,13 +56,13 @@ pub(crate) struct ResolvedModelNames {
 
 impl ResolvedModelNames {
     pub(crate) fn new(
-        resolver: &ModelNameResolver,
+        context: &ScoringContext,
         queried: String,
         part: &ModelEngineGroup,
         lora: Option<Lora>,
     ) -> Self {
         // Ingestors go by the stored name's settings.
-        let catalog = resolver.models.catalog();
+        let catalog = context.models.catalog();
         let found = catalog
             .find(&part.stored)
             .or_else(|| catalog.find(&part.base));
@@ -77,7 +77,7 @@ impl ResolvedModelNames {
         });
         Self {
             queried,
-            model: resolver
+            model: context
                 .engines
                 .tokenizer_name(&part.base, &part.stored)
                 .to_owned(),
@@ -88,13 +88,9 @@ impl ResolvedModelNames {
     }
 
     /// The same name for the engines of `rendering`. A resolved target is that of the largest part.
-    pub(crate) fn within(
-        self,
-        resolver: &ModelNameResolver,
-        rendering: Option<&Rendering>,
-    ) -> Self {
+    pub(crate) fn within(self, context: &ScoringContext, rendering: Option<&Rendering>) -> Self {
         match rendering.and_then(|rendering| rendering.part.as_ref()) {
-            Some(part) => Self::new(resolver, self.queried, part, self.lora),
+            Some(part) => Self::new(context, self.queried, part, self.lora),
             None => self,
         }
     }
@@ -114,7 +110,7 @@ impl ResolvedModelNames {
 
     /// The model and the adapter that the query names, or else its body.
     pub(crate) fn of_query(
-        resolver: &ModelNameResolver,
+        context: &ScoringContext,
         query: &ScoreQuery,
         rendering: Option<&Rendering>,
         parsed: &ParsedInput,
@@ -127,13 +123,13 @@ impl ResolvedModelNames {
         let lora = query.extras.lora_name();
         let is_body = matches!(parsed, ParsedInput::Chat(..) | ParsedInput::Completion(_));
 
-        let view = IndexReadView::of(&resolver.replicas);
+        let view = IndexReadView::of(&context.replicas);
         let directories = view.directories();
         let target = if is_body && lora.is_none() {
             let lora_path = parsed.lora_path();
             let rules = rendering.map(|rendering| rendering.rules);
             Self::of_body(
-                resolver,
+                context,
                 &directories,
                 model,
                 lora_path,
@@ -141,22 +137,22 @@ impl ResolvedModelNames {
                 rules,
             )
         } else {
-            Self::resolve(resolver, &directories, model, lora)
+            Self::resolve(context, &directories, model, lora)
         };
-        Ok(target?.within(resolver, rendering))
+        Ok(target?.within(context, rendering))
     }
 
     /// Resolves aliases and adapters: by the configuration, then by what endpoints have announced,
     /// then by the engines' lists, then by the peers' samples. An empty name means the only known
     /// model.
     pub(crate) fn resolve(
-        resolver: &ModelNameResolver,
+        context: &ScoringContext,
         directories: &DirectoryReadGuards<'_>,
         model: &str,
         lora: Option<&str>,
     ) -> Result<Self, ScoreError> {
-        let catalog = resolver.models.catalog();
-        let served = resolver.engines.served();
+        let catalog = context.models.catalog();
+        let served = context.engines.served();
         let model = match model {
             "" => {
                 let common = served.names.common_name(&known(&catalog, directories));
@@ -167,13 +163,13 @@ impl ResolvedModelNames {
 
         let (queried, named_adapter) = if let Some((found, adapter)) = catalog.find(model) {
             (found.name.clone(), adapter.cloned())
-        } else if let Some(found) = announced(resolver, directories, model)? {
+        } else if let Some(found) = announced(context, directories, model)? {
             found
-        } else if let Some(found) = listed(resolver, directories, model) {
+        } else if let Some(found) = listed(context, directories, model) {
             found
-        } else if resolver.peers.know_model(model) {
+        } else if context.peers.know_model(model) {
             (model.to_owned(), None)
-        } else if resolver.engines.are_names_pending() {
+        } else if context.engines.are_names_pending() {
             return Err(ScoreError::NamesPending);
         } else {
             return Err(unknown(&catalog, directories, model));
@@ -185,26 +181,26 @@ impl ResolvedModelNames {
             .first()
             .or_else(|| served.names.expected_part(&queried));
         let part = part.map_or_else(
-            || Arc::new(unlisted_part(resolver, &catalog, &queried)),
+            || Arc::new(unlisted_part(context, &catalog, &queried)),
             Arc::clone,
         );
-        Ok(Self::new(resolver, queried, &part, lora))
+        Ok(Self::new(context, queried, &part, lora))
     }
 
     /// Reads the names as SGLang does, if it serves the model: only `base:adapter` or `lora_path`
     /// select an adapter, and any other name gets the base model. Without `selects_adapter`,
     /// nothing selects one. `rules` default to those of most of the model's engines.
     pub(crate) fn of_body(
-        resolver: &ModelNameResolver,
+        context: &ScoringContext,
         directories: &DirectoryReadGuards<'_>,
         model: &str,
         lora_path: Option<&str>,
         selects_adapter: bool,
         rules: Option<Engine>,
     ) -> Result<Self, ScoreError> {
-        let resolve = |model: &str, lora| Self::resolve(resolver, directories, model, lora);
+        let resolve = |model: &str, lora| Self::resolve(context, directories, model, lora);
         let is_sglang = |target: &Self| {
-            let rules = rules.unwrap_or_else(|| resolver.models.library().engine(&target.model));
+            let rules = rules.unwrap_or_else(|| context.models.library().engine(&target.model));
             matches!(rules, Engine::Sglang(_))
         };
 
@@ -212,7 +208,7 @@ impl ResolvedModelNames {
             Ok(target) if is_sglang(&target) => (target, None),
             Err(error @ ScoreError::UnknownModel { .. }) => {
                 let (base, adapter) = model.split_once(':').unzip();
-                let served = resolver.engines.served();
+                let served = context.engines.served();
                 let only = only(served.bases().map(|(name, _)| name));
                 let mut bases = base.into_iter().chain(only);
                 let target = bases.find_map(|base| resolve(base.trim(), None).ok());
@@ -288,16 +284,12 @@ impl ResolvedModelNames {
 
 /// The part of a name that no engine here lists. Unless the name is configured, it takes the tokenizer of
 /// another name that a peer's engines list beside it.
-fn unlisted_part(
-    resolver: &ModelNameResolver,
-    catalog: &ModelCatalog,
-    name: &str,
-) -> ModelEngineGroup {
+fn unlisted_part(context: &ScoringContext, catalog: &ModelCatalog, name: &str) -> ModelEngineGroup {
     let mut part = ModelEngineGroup::unlisted(name);
     if catalog.find(name).is_none() {
         let mut with_tokenizer = catalog.models().filter(|model| model.source.is_some());
         if let Some(model) =
-            with_tokenizer.find(|model| resolver.peers.are_one_model(name, &model.name))
+            with_tokenizer.find(|model| context.peers.are_one_model(name, &model.name))
         {
             part.base.clone_from(&model.name);
         }
@@ -307,11 +299,11 @@ fn unlisted_part(
 
 /// Resolves a name that is not configured to an announced base model or adapter.
 fn announced(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     directories: &DirectoryReadGuards<'_>,
     name: &str,
 ) -> Result<Option<(String, Option<Lora>)>, ScoreError> {
-    let served = resolver.engines.served();
+    let served = context.engines.served();
     let names = &served.names;
     if directories.know_model(name) || !names.indexed_parts(name, directories).is_empty() {
         return Ok(Some((name.to_owned(), None)));
@@ -340,11 +332,11 @@ fn announced(
 
 /// Resolves a name that engines list. A model without events or a tokenizer stays unknown.
 fn listed(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     directories: &DirectoryReadGuards<'_>,
     name: &str,
 ) -> Option<(String, Option<Lora>)> {
-    let served = resolver.engines.served();
+    let served = context.engines.served();
     let names = &served.names;
     let (base, _, is_adapter) = served.find(name)?;
     let model = if is_adapter {
@@ -353,9 +345,9 @@ fn listed(
         name
     };
 
-    let is_known = resolver.models.catalog().find(base).is_some()
+    let is_known = context.models.catalog().find(base).is_some()
         || !names.indexed_parts(model, directories).is_empty()
-        || resolver.models.library().loaded(base).is_some();
+        || context.models.library().loaded(base).is_some();
     is_known.then(|| (model.to_owned(), is_adapter.then(|| Lora::named(name))))
 }
 

@@ -20,10 +20,13 @@ use std::time::Duration;
 
 use common_live::DrainStore;
 use common_server::http::error_code;
+use error::RouteError;
 use futures::future::{BoxFuture, join_all};
 use indexer_store::IndexWriter;
+use names::EndpointDirectoryLookup;
 use proto_api::{Failure, InvalidRoute, RecordRoute, RemoveEndpoint, RouteKindWithLimit, limits};
 use proto_model::{Ancestry, Batch, Command, Revision, RouteKind, RouteRecorded, Timestamp};
+use queue::{QueueWorker, StoreCommandQueue};
 use scorer_replica::{Replica, Replicas};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,9 +34,6 @@ use tokio_util::sync::CancellationToken;
 use crate::drains::Drains;
 use crate::metrics::{REMOVAL, RouteMetrics, UNKNOWN_ROUTE};
 use crate::scorer::Scorer;
-use error::RouteError;
-use names::EndpointDirectoryLookup;
-use queue::{QueueWorker, StoreCommandQueue};
 
 /// Records routes. Shared by all front ends.
 #[derive(Debug)]

@@ -20,20 +20,27 @@ mod peers;
 mod text_blocks;
 mod tiers;
 
-pub use answer::{ScoredEndpoint, UnencodedScoreResponse};
-pub use keys::{KeyCache, KeyCacheStats};
-
-pub(crate) use answer::SharedAddresses;
-pub(crate) use keys::fill_from_keys;
-pub(crate) use mixed_pool::{merge_renderings, renderings_for};
-
 use std::sync::Arc;
 
+pub(crate) use answer::SharedAddresses;
+use answer::{
+    BlockFormat, DoubtfulBlocks, ScoreListBuilder, WeightsAndPromptLength, score_matches,
+};
+pub use answer::{ScoredEndpoint, UnencodedScoreResponse};
+use estimates::Estimates;
+pub(crate) use keys::fill_from_keys;
+use keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
+pub use keys::{KeyCache, KeyCacheStats};
+use lookup::{BestHolderSelector, CacheMissTracer, HolderMatch, IndexQuery};
+pub(crate) use mixed_pool::{merge_renderings, renderings_for};
+use peers::PeerLookup;
 use proto_api::v1::{ListEndpointsResponse, ScoreResponse};
 use proto_api::{Failure, Input, ScoreQuery};
 use proto_model::{Holder, Medium};
 use scorer_prompt::{Budget, LibraryError};
 use scorer_replica::{KnownPublisher, Replicas};
+use text_blocks::TextBlockEstimator;
+use tiers::{SharedTier, TierLookup};
 
 use crate::candidates::CandidateSet;
 use crate::engines::{Engines, ModelEngineGroup, Rendering, RenderingId};
@@ -44,19 +51,10 @@ use crate::models::{ModelCatalog, Models, ModelsSettings, PreparedPrompt, Prompt
 use crate::peers::PeerSamples;
 use crate::prepare::prepare;
 use crate::prompt_text::PromptText;
-use crate::resolve::{ModelNameResolver, ResolvedModelNames};
+use crate::resolve::{ResolvedModelNames, ScoringContext};
 use crate::settings::{EngineSettings, SharedTierSettings, Weights};
 use crate::trust::EngineTrustEvidence;
 use crate::view::{IndexReadView, Warnings};
-use answer::{
-    BlockFormat, DoubtfulBlocks, ScoreListBuilder, WeightsAndPromptLength, score_matches,
-};
-use estimates::Estimates;
-use keys::{BlockKeyScheme, PromptKeySource, RouteKeyLists};
-use lookup::{BestHolderSelector, CacheMissTracer, HolderMatch, IndexQuery};
-use peers::PeerLookup;
-use text_blocks::TextBlockEstimator;
-use tiers::{SharedTier, TierLookup};
 
 /// Tokens in the first step of incremental tokenising if nothing of the text is cached. Most new
 /// prompts differ from all others early.
@@ -67,7 +65,7 @@ const NEXT_TOKENS: usize = 1024;
 
 #[derive(Debug)]
 pub struct Scoring {
-    pub(crate) resolver: Arc<ModelNameResolver>,
+    pub(crate) context: Arc<ScoringContext>,
     /// Gets every prompt, for linking.
     pub(crate) inbox: Arc<ScoredPromptInbox>,
     key_cache: KeyCache,
@@ -83,10 +81,10 @@ impl Scoring {
         weights: Weights,
     ) -> Self {
         let models = Arc::new(Models::new(catalog, prompts));
-        let resolver = ModelNameResolver::new(models, replicas.into(), EngineSettings::default());
+        let context = ScoringContext::new(models, replicas.into(), EngineSettings::default());
 
         Self {
-            resolver: Arc::new(resolver),
+            context: Arc::new(context),
             inbox: Arc::default(),
             key_cache: KeyCache::new(0),
             weights,
@@ -106,8 +104,8 @@ impl Scoring {
     }
 
     pub fn with_engines(mut self, settings: EngineSettings) -> Self {
-        let models = Arc::clone(&self.resolver.models);
-        self.resolver = Arc::new(ModelNameResolver::new(
+        let models = Arc::clone(&self.context.models);
+        self.context = Arc::new(ScoringContext::new(
             models,
             self.replicas().clone(),
             settings,
@@ -116,7 +114,7 @@ impl Scoring {
     }
 
     pub(crate) fn engines(&self) -> &Arc<Engines> {
-        &self.resolver.engines
+        &self.context.engines
     }
 
     /// One page of `GET /v1/endpoints`.
@@ -138,11 +136,11 @@ impl Scoring {
     }
 
     pub(crate) fn models(&self) -> &Models {
-        &self.resolver.models
+        &self.context.models
     }
 
     pub fn peers(&self) -> &PeerSamples {
-        &self.resolver.peers
+        &self.context.peers
     }
 
     pub(crate) fn key_cache(&self) -> &KeyCache {
@@ -150,7 +148,7 @@ impl Scoring {
     }
 
     pub fn replicas(&self) -> &Replicas {
-        &self.resolver.replicas
+        &self.context.replicas
     }
 
     /// Replaces the configured models. Blocks while changed tokenizers load. Returns the models that keep
@@ -183,7 +181,7 @@ impl Scoring {
         query: &ScoreQuery,
         input: Input,
     ) -> Result<UnencodedScoreResponse, ScoreError> {
-        let renderings = renderings_for(&self.resolver, query, &input);
+        let renderings = renderings_for(&self.context, query, &input);
         if renderings.is_empty() {
             return self.score_within(query, None, input, &Budget::Unlimited);
         }
@@ -220,7 +218,7 @@ impl Scoring {
         let api = input.kind();
         let is_rendered = input.text_bytes().is_some();
         let mut unread = None;
-        let result = prepare(&self.resolver, input, query, rendering, budget, &mut unread);
+        let result = prepare(&self.context, input, query, rendering, budget, &mut unread);
         if let Some(input) = unread
             && result.as_ref().is_err_and(ScoreError::is_temporary)
         {

@@ -32,7 +32,7 @@ use crate::engines::{
 use crate::error::ScoreError;
 use crate::inbox::{ResolvedPrompt, ScoredPromptInbox, SeenPrompt};
 use crate::models::PreparedPrompt;
-use crate::resolve::{ModelNameResolver, ResolvedModelNames, model_in_body};
+use crate::resolve::{ResolvedModelNames, ScoringContext, model_in_body};
 use crate::scoring::UnencodedScoreResponse;
 use crate::view::IndexReadView;
 
@@ -84,7 +84,7 @@ impl EngineTokenizeReason {
 /// What all prompts that are sent to engines share.
 #[derive(Debug)]
 pub(crate) struct EngineTokenizer {
-    resolver: Arc<ModelNameResolver>,
+    context: Arc<ScoringContext>,
     /// Gets the tokens that come too late for their query.
     inbox: Arc<ScoredPromptInbox>,
     publishers: Arc<PublisherVersions>,
@@ -108,13 +108,13 @@ impl Weighter<RequestHash, Arc<EngineTokens>> for ByteWeighter {
 
 impl EngineTokenizer {
     pub(crate) fn new(
-        resolver: Arc<ModelNameResolver>,
+        context: Arc<ScoringContext>,
         inbox: Arc<ScoredPromptInbox>,
         results: Counters<1>,
     ) -> Self {
         Self {
-            publishers: Arc::new(PublisherVersions::new(Arc::clone(&resolver.engines))),
-            resolver,
+            publishers: Arc::new(PublisherVersions::new(Arc::clone(&context.engines))),
+            context,
             inbox,
             rotation: AtomicUsize::new(0),
             cache: Cache::with_weighter(CACHE_ENTRIES, CACHE_BYTES, ByteWeighter),
@@ -125,7 +125,7 @@ impl EngineTokenizer {
     }
 
     pub(super) fn engines(&self) -> &Arc<Engines> {
-        &self.resolver.engines
+        &self.context.engines
     }
 
     /// See [`PublisherVersions::learn_version`].
@@ -175,7 +175,7 @@ impl EngineTokenizeJob {
         need: EngineTokenizeReason,
     ) -> Option<Arc<Self>> {
         let engines = tokenizer.engines();
-        let target = target_of(&tokenizer.resolver, query, rendering, input)?;
+        let target = target_of(&tokenizer.context, query, rendering, input)?;
         let model = &target.model;
         let rendering_id = engines.rendering_for(model, rendering);
 
@@ -315,7 +315,7 @@ impl EngineTokenizeJob {
 
     /// Whether an engine of the model has missed events and open questions, which late tokens answer too.
     fn may_link_blocks(&self) -> bool {
-        self.tokenizer.resolver.replicas.iter().any(|replica| {
+        self.tokenizer.context.replicas.iter().any(|replica| {
             let content = replica.content();
             let directory = content.directory();
 
@@ -374,7 +374,7 @@ impl EngineTokenizeJob {
         let selects_adapter = !matches!(input, Input::Responses(_));
         let rendering = self.rendering.as_ref();
         let target = ResolvedModelNames::of_query(
-            &self.tokenizer.resolver,
+            &self.tokenizer.context,
             &self.query,
             rendering,
             &parsed,
@@ -474,7 +474,7 @@ impl EngineTokenizeJob {
 
 /// The base model and adapter of the query's model name, also if only the engines' lists have it.
 fn target_of(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     query: &ScoreQuery,
     rendering: Option<&Rendering>,
     input: &Input,
@@ -484,20 +484,20 @@ fn target_of(
         name => name.to_owned(),
     };
 
-    let view = IndexReadView::of(&resolver.replicas);
+    let view = IndexReadView::of(&context.replicas);
     let rules = rendering.map(|rendering| rendering.rules);
     if let Ok(target) =
-        ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
+        ResolvedModelNames::of_body(context, &view.directories(), &name, None, false, rules)
     {
-        return Some(target.within(resolver, rendering));
+        return Some(target.within(context, rendering));
     }
 
-    let served = resolver.engines.served();
+    let served = context.engines.served();
     let (base, _, is_adapter) = served.find(&name)?;
     let part = served.names.expected_part(base)?;
     let lora = is_adapter.then(|| Lora::named(&name));
     Some(ResolvedModelNames::new(
-        resolver,
+        context,
         base.to_owned(),
         part,
         lora,

@@ -11,10 +11,10 @@ use std::time::Duration;
 use common_engine::Descriptions;
 use common_server::escape::shell_word;
 use common_server::finding::{Finding, FindingKind, FindingReporter, Level};
+use probing::{TICK, probe_engines};
 use tokio::time::sleep;
 
 use super::registry::Engines;
-use probing::{TICK, probe_engines};
 
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,4 @@
-//! sgl-router's `kv_indexer.v1.KVIndexer`. `loadtest/live/README.md` names the source
+//! sgl-router's `kv_indexer.v1.KVIndexer`. `loadtest/real_engines/predictions/README.md` names the source
 //! that this follows.
 //!
 //! Each data-parallel rank has a match of its own, and the router takes an engine's longest. A

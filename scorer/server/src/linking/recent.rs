@@ -19,7 +19,7 @@ use crate::inbox::{
 };
 use crate::models::{PreparedPrompt, PromptsError};
 use crate::prepare::read_again;
-use crate::resolve::ModelNameResolver;
+use crate::resolve::ScoringContext;
 
 /// Queries for unknown models may never become readable, and must not crowd the others out.
 const UNREAD_MAX: usize = 16;
@@ -93,8 +93,8 @@ impl RecentPrompts {
     }
 
     /// Reads the prompts whose model or tokenizer may have become known.
-    pub(super) fn read_waiting(&mut self, resolver: &ModelNameResolver) {
-        let replicas = &resolver.replicas;
+    pub(super) fn read_waiting(&mut self, context: &ScoringContext) {
+        let replicas = &context.replicas;
         let now = Instant::now();
         for mut waiting in std::mem::take(&mut self.unread) {
             if now < waiting.read_at {
@@ -102,7 +102,7 @@ impl RecentPrompts {
                 continue;
             }
 
-            match read_again(resolver, &waiting.prompt) {
+            match read_again(context, &waiting.prompt) {
                 Ok(prompt) => self.add(replicas, waiting.seen_at, prompt),
                 Err(ScoreError::Prompt(PromptsError::NoTokenizer { model, error }))
                     if !matches!(error, LibraryError::Loading) =>

@@ -20,7 +20,7 @@ use super::recent::{ModelAdapterPrompts, PromptSearchProgress, RecentPrompt, Rec
 use crate::engines::Engines;
 use crate::inbox::ScoredPromptInbox;
 use crate::models::{ModelCatalog, PreparedPrompt, TokenPrompt};
-use crate::resolve::ModelNameResolver;
+use crate::resolve::ScoringContext;
 use crate::scoring::fill_from_keys;
 
 /// After this long, a stage makes way for newer prompts and questions.
@@ -125,7 +125,7 @@ impl AncestorSearch {
     pub(super) fn run(
         &mut self,
         inbox: &ScoredPromptInbox,
-        resolver: &ModelNameResolver,
+        context: &ScoringContext,
     ) -> TimeSliceResult {
         let mut slice = TimeSliceResult::default();
         for stage in HashSchemeStage::ALL {
@@ -135,11 +135,11 @@ impl AncestorSearch {
 
             let began = Instant::now();
             match stage {
-                HashSchemeStage::Proven => self.recent.receive(inbox, &resolver.replicas),
-                HashSchemeStage::Likely => slice.is_unfinished |= self.read_waiting(resolver),
+                HashSchemeStage::Proven => self.recent.receive(inbox, &context.replicas),
+                HashSchemeStage::Likely => slice.is_unfinished |= self.read_waiting(context),
                 HashSchemeStage::Unusual => {}
             }
-            let flow = self.run_stage(&resolver.engines, stage, &mut slice);
+            let flow = self.run_stage(&context.engines, stage, &mut slice);
             slice.is_unfinished |= flow.is_break();
 
             let took = began.elapsed();
@@ -156,9 +156,9 @@ impl AncestorSearch {
     }
 
     /// Returns whether the first stage has new prompts to search.
-    fn read_waiting(&mut self, resolver: &ModelNameResolver) -> bool {
+    fn read_waiting(&mut self, context: &ScoringContext) -> bool {
         let before = self.recent.count();
-        self.recent.read_waiting(resolver);
+        self.recent.read_waiting(context);
         self.recent.count() > before
     }
 

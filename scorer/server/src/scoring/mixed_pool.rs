@@ -28,7 +28,7 @@ use crate::candidates::{CandidateSet, block_sizes};
 use crate::engines::{Engines, ModelEngineGroup, Rendering};
 use crate::error::ScoreError;
 use crate::models::PreparedPrompt;
-use crate::resolve::{ModelNameResolver, NO_BLOCKS, ResolvedModelNames, model_in_body};
+use crate::resolve::{NO_BLOCKS, ResolvedModelNames, ScoringContext, model_in_body};
 use crate::view::{IndexReadView, Warnings};
 
 /// See [`tokenize_short_rest`].
@@ -42,18 +42,18 @@ const CHECKED_NAMES_MAX: usize = 16;
 
 /// The renderings of the engines that a query is about. Empty if one pass without a filter answers it.
 pub(crate) fn renderings_for(
-    resolver: &ModelNameResolver,
+    context: &ScoringContext,
     query: &ScoreQuery,
     input: &Input,
 ) -> Vec<Rendering> {
-    let engines = &resolver.engines;
+    let engines = &context.engines;
     let served = engines.served();
     let names = &served.names;
     if query.estimation.is_some() || names.names().next().is_none() {
         return Vec::new();
     }
 
-    let view = IndexReadView::of(&resolver.replicas);
+    let view = IndexReadView::of(&context.replicas);
     let parts_of = |name: &str| names.indexed_parts(name, &view.directories());
     let is_rendered = input.text_bytes().is_some();
     let is_mixed = is_rendered && engines.are_mixed();
@@ -71,7 +71,7 @@ pub(crate) fn renderings_for(
     // SGLang takes every name that vLLM takes.
     let rules = Some(Engine::Sglang(None));
     let Ok(target) =
-        ResolvedModelNames::of_body(resolver, &view.directories(), &name, None, false, rules)
+        ResolvedModelNames::of_body(context, &view.directories(), &name, None, false, rules)
     else {
         return Vec::new();
     };
