@@ -287,8 +287,8 @@ scripts() {
 # Argument: a folder. lint/ruff.toml has the reasons for the older versions. mypy cannot check for 3.9.
 oldest_python() {
   case "$1" in
-    loadtest/live | loadtest/nodes | loadtest/outcome | loadtest/record | loadtest/routers) echo 3.12 ;;
-    loadtest/clients/speed | proto/python/* | testdata/*) echo 3.12 ;;
+    loadtest/harness | loadtest/real_engines/* | loadtest/benchmarks/interfaces) echo 3.12 ;;
+    proto/python/* | testdata/*) echo 3.12 ;;
     *) cat .python-version ;;
   esac
 }
@@ -298,7 +298,7 @@ lint_scripts() {
   mapfile -t files < <(scripts py)
   "$linters/bin/ruff" format --config lint/ruff.toml --no-cache --check "${files[@]}"
   "$linters/bin/ruff" check --config lint/ruff.toml --no-cache "${files[@]}"
-  # Scripts import their neighbours by name, so each folder is a program of its own.
+  # Outside loadtest/, scripts import their neighbours by name, so each folder is a program of its own.
   for folder in $(dirname "${files[@]}" | sort -u); do
     printf '%s\n' "${files[@]}" | grep -x "$folder/[^/]*" |
       xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache" \
@@ -310,7 +310,7 @@ lint_scripts() {
     # The configuration lies beside the packages that it imports.
     cp lint/eslint.config.mjs "$linters"
     npm install --silent --prefix "$linters" eslint@10 @eslint/js@10 globals@17 typescript@7
-    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/clients/*.mjs
+    "$linters/node_modules/.bin/eslint" --config "$linters/eslint.config.mjs" "${files[@]}" loadtest/suites/clients/*.mjs
     # Only files with this comment are checked, so those that they import need no types.
     ! grep -Lx '// @ts-check' "${files[@]}" | grep . || fail "begin these files with // @ts-check"
     "$linters/node_modules/.bin/tsc" --allowJs --noEmit --strict --skipLibCheck --target esnext --module esnext "${files[@]}"
@@ -353,7 +353,7 @@ test_go() {
 
 test_alerts() {
   section "The alerts' unit tests"
-  python3 loadtest/alerts unit-tests
+  python3 -m loadtest.suites.alerts unit-tests
 }
 
 # Arguments: a profile of .config/nextest.toml, the function that lints while the tests wait, and

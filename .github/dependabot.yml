@@ -3,7 +3,7 @@
 version: 2
 updates:
   - package-ecosystem: cargo
-    directories: [/, /indexer/ingest/fuzz, /scorer/prompt/fuzz, /loadtest/peers]
+    directories: [/, /indexer/ingest/fuzz, /scorer/prompt/fuzz, /loadtest/benchmarks/other-indexes]
     schedule:
       interval: monthly
     groups:

@@ -172,7 +172,7 @@ build_previous_release() {
 try_clients() {
   ./test.sh --prepare &&
     cargo build --locked -p kvatlas -p loadtest-engines &&
-    "$target/peers/bin/python" loadtest/clients \
+    "$target/peers/bin/python" -m loadtest.suites.clients \
       --kvatlas "$target/debug/kvatlas" --simulator "$target/debug/loadtest-engine-sim"
 }
 

@@ -73,7 +73,7 @@ jobs:
           cargo build --locked --release --bin kvatlas
           mv target/release/kvatlas "$RUNNER_TEMP/"
           cargo clean
-      - run: loadtest/record/weekly.sh --kvatlas "$RUNNER_TEMP/kvatlas"
+      - run: loadtest/real_engines/releases/weekly.sh --kvatlas "$RUNNER_TEMP/kvatlas"
       - if: failure()
         uses: actions/upload-artifact@v7
         with:

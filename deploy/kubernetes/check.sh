@@ -2,7 +2,7 @@
 # Checks deploy/chart without a cluster: its version, Helm's linter for every size, front end and
 # gateway, and single values. Then compares this folder with what the chart gives.
 #
-# Needs helm; HELM names another. loadtest/cluster tries the chart on a cluster.
+# Needs helm; HELM names another. loadtest/suites/kubernetes tries the chart on a cluster.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 

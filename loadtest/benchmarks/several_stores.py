@@ -19,11 +19,11 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from urllib.parse import quote
 
-from deployment import Deployment
-from install import REPOSITORY
-from light_engine import BLOCK_TOKENS, CACHE_BLOCKS, HANDSHAKE, MODEL, LightEngine, message_pack
-from processes import Failure, Server, ask, start_all
-from resources import cpu_seconds, memory_bytes
+from loadtest.harness.deployment import Deployment
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.light_engine import BLOCK_TOKENS, CACHE_BLOCKS, HANDSHAKE, MODEL, LightEngine, message_pack
+from loadtest.harness.processes import Failure, Server, ask, start_all
+from loadtest.harness.resources import cpu_seconds, memory_bytes
 
 SCORER_HOST = "127.17.0.1"
 FIRST_ENGINE = IPv4Address("127.18.0.1")

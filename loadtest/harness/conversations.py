@@ -12,7 +12,7 @@ from typing import Any
 import anthropic
 import openai
 
-from front_end import CLIENTS
+from loadtest.harness.front_end import CLIENTS
 
 APIS = ("chat", "messages", "responses", "completions")
 WORDS = "the of and in to was is for as on with by he at from his river stone Köln naïve 42".split()

@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from processes import Server
+from loadtest.harness.processes import Server
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 SCORERS = [f"{host}:8090" for host in HOSTS[:2]]

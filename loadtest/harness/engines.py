@@ -4,9 +4,9 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from install import Installation
-from manual import documented_command
-from model import (
+from loadtest.harness.install import Installation
+from loadtest.harness.manual import documented_command
+from loadtest.harness.model import (
     ADAPTER,
     ADAPTER_RANK,
     ALIAS,
@@ -18,7 +18,7 @@ from model import (
     template_with_tools,
     vision_model,
 )
-from processes import Server
+from loadtest.harness.processes import Server
 
 CACHE_TOKENS = 2048
 CONTEXT_TOKENS = 1024

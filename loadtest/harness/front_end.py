@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from deployment import SGL_ROUTER_PORTS, Deployment
-from install import REPOSITORY, Installation
-from model import MODEL, hub_home, template_with_tools
-from processes import Failure, Server, ask, start_all, wait_for
+from loadtest.harness.deployment import SGL_ROUTER_PORTS, Deployment
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.model import MODEL, hub_home, template_with_tools
+from loadtest.harness.processes import Failure, Server, ask, start_all, wait_for
 
 CLIENTS = "127.0.0.1:8080"
 OPERATORS = "127.0.0.1:8090"

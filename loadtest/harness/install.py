@@ -123,7 +123,7 @@ class Installation:
         self.step("litellm", [LITELLM], self._install_litellm)
         return self.root / "litellm/bin/litellm"
 
-    def step(self, name: str, inputs: list[str], install: Callable[[], None]) -> None:
+    def step(self, name: str, inputs: list[str], install: Callable[[], object]) -> None:
         """Calls `install` unless it has been finished with the same inputs."""
         stamp, made_from = self.root / f"{name}.installed", "\n".join(inputs)
         if not stamp.exists() or stamp.read_text() != made_from:

@@ -4,8 +4,8 @@ import re
 import shlex
 from dataclasses import dataclass
 
-from install import REPOSITORY
-from processes import Failure
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.processes import Failure
 
 
 @dataclass(frozen=True)

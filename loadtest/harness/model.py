@@ -9,7 +9,7 @@ from array import array
 from collections.abc import Mapping
 from pathlib import Path
 
-from install import MODEL_FILES, REPOSITORY, Installation
+from loadtest.harness.install import MODEL_FILES, REPOSITORY, Installation
 
 MODEL = "live/smol"
 ALIAS = "second-name"

@@ -5,7 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from processes import Failure
+from loadtest.harness.processes import Failure
 
 CLONE_NEWUSER = 0x1000_0000
 CLONE_NEWNET = 0x4000_0000

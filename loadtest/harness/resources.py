@@ -1,12 +1,13 @@
 """The memory, disk space, open files, metric series and CPU time of servers over a long run."""
 
+import math
 import os
 import resource
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-from processes import Server
+from loadtest.harness.processes import Server
 
 # The report has the peak of each of these parts of the run.
 PARTS = 8
@@ -58,14 +59,15 @@ class Resources:
                 lines.append(f"| {figure} | {name} | {', '.join(map(str, peaks))} |")
         return "\n".join(lines)
 
-    def growth(self) -> list[str]:
-        """A sentence for each figure that has not levelled off."""
+    def growth(self, filling: float) -> list[str]:
+        """Describes each figure that has not levelled off. Memory may grow for the share `filling` of the run."""
         sentences = []
         for (figure, name), peaks in sorted(self._peaks.items()):
-            second = max(peaks[PARTS // 4 : PARTS // 2])
+            level_from = max(PARTS // 2, math.ceil(filling * PARTS) if figure == "memory MiB" else 0)
+            before = max(peaks[PARTS // 4 : level_from])
             last = max(peaks[-PARTS // 4 :])
-            if last > second * (1 + GROWTH_MAX) + SLACK[figure]:
-                sentences.append(f"{name}: {figure} grew from {second} in the second quarter to {last} in the last")
+            if last > before * (1 + GROWTH_MAX) + SLACK[figure]:
+                sentences.append(f"{name}: {figure} grew from {before} to {last} in the last quarter")
         return sentences
 
 

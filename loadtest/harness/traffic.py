@@ -7,9 +7,9 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from conversations import APIS, SCHEMA, Conversation, Usage, text
-from front_end import FrontEnd
-from model import MODEL
+from loadtest.harness.conversations import APIS, SCHEMA, Conversation, Usage, text
+from loadtest.harness.front_end import FrontEnd
+from loadtest.harness.model import MODEL
 
 # Longer than `epp.speculation`. Within that time a wrong rendering passes for a right one.
 SECONDS_BETWEEN_TURNS = 5.5

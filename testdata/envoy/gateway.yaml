@@ -1,6 +1,6 @@
 # An Envoy in front of an endpoint picker, as a Gateway would program it.
 #
-# A template: words between @ signs are filled in by loadtest/bench. The
+# A template: words between @ signs are filled in by loadtest/benchmarks/bench. The
 # cluster `pool` comes from pool-original-dst.yaml or pool-override-host.yaml.
 #
 # Listeners: `inference` asks the picker; `plain` sends the same requests to the

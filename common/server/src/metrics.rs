@@ -19,10 +19,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+pub use process::ProcessUsage;
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::metrics::info::Info;
-
-pub use process::ProcessUsage;
 pub use registry::Registry;
 pub use scrape::{Scrape, ScrapedMetric, ScrapedValue};
 pub use types::{

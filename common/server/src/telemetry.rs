@@ -5,29 +5,27 @@ mod otlp;
 mod settings;
 mod trace_context;
 
-pub use otlp::MAX_FLUSH_TIME;
-pub use settings::{LogFormat, OtlpSettings, TelemetrySettings};
-pub use trace_context::{
-    SPANS, TraceContextLayer, TracedService, adopt_parent, inject_current, request_span,
-};
-
 use std::backtrace::Backtrace;
 use std::io::{self, IsTerminal};
 use std::panic::{self, PanicHookInfo};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use log_queue::LogQueue;
 use opentelemetry_otlp::ExporterBuildError;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+pub use otlp::MAX_FLUSH_TIME;
+pub use settings::{LogFormat, OtlpSettings, TelemetrySettings};
 use thiserror::Error;
+pub use trace_context::{
+    SPANS, TraceContextLayer, TracedService, adopt_parent, inject_current, request_span,
+};
 use tracing_subscriber::filter::{FilterExt, LevelFilter, ParseError, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer, Registry};
-
-use log_queue::LogQueue;
 
 static LOG: LazyLock<LogQueue> = LazyLock::new(LogQueue::default);
 

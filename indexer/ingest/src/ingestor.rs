@@ -17,7 +17,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::address::{AddressError, TcpAddress};
 use crate::append::StoreHealth;
-use crate::decode;
 use crate::driver::{DriverReceivers, IngestDriver};
 use crate::findings::Findings;
 use crate::lease::EngineOwnerLeases;
@@ -25,7 +24,6 @@ use crate::metrics::IngestMetrics;
 use crate::monitor::IngestorMonitor;
 use crate::pool::PoolFollower;
 use crate::publishers::{PublisherStatusSnapshot, Publishers};
-use crate::random;
 use crate::receive::dial::{DialTarget, dial_engines};
 use crate::receive::queue::QueueSender;
 use crate::receive::resolver::PublisherResolver;
@@ -38,6 +36,7 @@ use crate::translate::{
     HashSettingsProbe, OffloadedLimits, PayloadDecodeSettings, TranslateContext,
 };
 use crate::zmtp::{MessageLimits, SharedMemoryBudget};
+use crate::{decode, random};
 
 /// Capacity of the channel from monitors to the driver.
 const MONITOR_REQUESTS: usize = 16;

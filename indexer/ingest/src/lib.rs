@@ -49,9 +49,6 @@ mod translate;
 mod warm_up;
 mod zmtp;
 
-#[cfg(test)]
-use simulation::{network, random};
-
 pub use address::{AddressError, TcpAddress};
 pub use append::cursors;
 pub use expiry::{ExpiryTracker, StoredPublishers};
@@ -68,4 +65,6 @@ pub use report::{IngestReport, ReportedEngine, ReportedFinding, ReportedPublishe
 pub use settings::{
     BindSettings, ConnectSettings, EngineKind, IngestSettings, MediumLifetimes, ModelSettings,
 };
+#[cfg(test)]
+use simulation::{network, random};
 pub use warm_up::wait_for_replays;

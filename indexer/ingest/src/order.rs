@@ -84,13 +84,11 @@ mod tests;
 mod verification;
 mod work;
 
-use proto_model::{Cursor, Incarnation, Outcome, StreamId, Trust};
-
-use crate::translate::pending::PendingMessage;
 use confirmation::Confirmation;
 pub(crate) use downgrade::LeaseCrossCheckVerdict;
 use downgrade::PendingDowngrade;
 use live_order::{LiveMessageVerdict, RecentLiveMessages};
+use proto_model::{Cursor, Incarnation, Outcome, StreamId, Trust};
 use recovery::ReplayRun;
 pub(crate) use snapshot::Snapshot;
 use snapshot::{SnapshotAttempts, SnapshotLoad};
@@ -99,6 +97,8 @@ use verification::Verification;
 pub(crate) use verification::has_same_messages;
 use work::{AppendQueueItem, HeldMessages, ReadyQueue};
 pub(crate) use work::{SequencerDiagnosticEvent, Work};
+
+use crate::translate::pending::PendingMessage;
 
 /// The sequence that marks the end of a replay and numbers no message.
 const END_MARK: u64 = u64::MAX;

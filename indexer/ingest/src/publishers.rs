@@ -10,17 +10,21 @@ mod pacer;
 mod snapshots;
 mod tracked;
 
-pub(crate) use cursor_checks::PendingCursorCheck;
-pub(crate) use idle::IdleCursorCheckResult;
-pub use tracked::PublisherStatusSnapshot;
-
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use common_server::finding::FindingKind;
+use connections::OpenConnection;
+pub(crate) use cursor_checks::PendingCursorCheck;
+use decode_steps::DECODE_BATCH_INTERVAL;
+pub(crate) use idle::IdleCursorCheckResult;
+use idle::IdleEngines;
+use pacer::{BUSY_BATCH_INTERVAL, Pacer};
 use proto_model::{Batch, IngestorId, Outcome, Publisher};
 use tokio::time::Instant;
+pub use tracked::PublisherStatusSnapshot;
+use tracked::TrackedPublisher;
 
 use crate::address::TcpAddress;
 use crate::append::BatchLimits;
@@ -35,11 +39,6 @@ use crate::settings::{IngestSettings, ModelSettings};
 use crate::translate::models::{Models, hash_rules};
 use crate::translate::{HashSettingsProbe, TranslateContext, Translator};
 use crate::zmtp::MemoryReservation;
-use connections::OpenConnection;
-use decode_steps::DECODE_BATCH_INTERVAL;
-use idle::IdleEngines;
-use pacer::{BUSY_BATCH_INTERVAL, Pacer};
-use tracked::TrackedPublisher;
 
 /// The subject of findings about the table of publishers itself.
 const INGESTOR: &str = "ingestor";

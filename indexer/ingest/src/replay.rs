@@ -15,8 +15,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fairness::{PerHostLimit, ReplayWaitBudget};
 use indexer_store::Backoff;
 use proto_model::{Cursor, Publisher};
+pub(crate) use snapshot::{FetchedSnapshot, SnapshotError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -26,16 +28,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::address::TcpAddress;
 use crate::decode::{FrameError, ReplayFrame, parse_replay, replay_request, replay_topic};
-use crate::network;
 use crate::order::{ReplayEnd, ReplayRequest};
-use crate::random;
 use crate::settings::IngestSettings;
 use crate::translate::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use crate::zmtp::{
     MemoryReservation, MessageLimits, SharedMemoryBudget, SocketType, ZmtpConnection, ZmtpError,
 };
-use fairness::{PerHostLimit, ReplayWaitBudget};
-pub(crate) use snapshot::{FetchedSnapshot, SnapshotError};
+use crate::{network, random};
 
 /// Capacity of the channel from replays to the driver.
 const REPLAY_QUEUE: usize = 1024;

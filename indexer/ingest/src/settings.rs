@@ -9,10 +9,9 @@ use common_server::access::Allowlist;
 use common_server::config::{ByteSize, ListenAddress, ValidationErrors, byte_size, human_duration};
 use common_server::memory;
 use indexer_store::Backoff;
+pub use model::{EngineKind, ModelSettings};
 use proto_model::Medium;
 use serde::{Deserialize, Serialize};
-
-pub use model::{EngineKind, ModelSettings};
 pub use sockets::{BindSettings, ConnectSettings};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

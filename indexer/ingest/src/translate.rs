@@ -31,12 +31,6 @@ mod unknown_fields;
 use std::sync::Arc;
 
 use common_server::finding::FindingKind;
-use parking_lot::Mutex;
-use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
-
-use crate::findings::Findings;
-use crate::metrics::IngestMetrics;
-use crate::translate::pending::PendingMessage;
 use engine::{KeySpaceInterner, ObservedEngineBehavior};
 use groups::{GroupClassifier, GroupEventAction};
 use hash_check::EngineHashVerifier;
@@ -47,7 +41,13 @@ pub(crate) use hashed::{PayloadDecodeSettings, PayloadReader, ReceivedMessage};
 use models::ModelRules;
 use offloaded::OffloadedBlocks;
 pub(crate) use offloaded::OffloadedLimits;
+use parking_lot::Mutex;
+use proto_model::{Change, EngineHash, Extras, Medium, Publisher};
 use unknown_fields::UnknownFieldLog;
+
+use crate::findings::Findings;
+use crate::metrics::IngestMetrics;
+use crate::translate::pending::PendingMessage;
 
 /// Digests kept per publisher to check hashes of later blocks.
 const DIGESTS: usize = 8192;

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use indexer_store::FreshnessConfirmations;
-use indexer_store::WITH_TLS;
+use indexer_store::{FreshnessConfirmations, WITH_TLS};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -346,11 +345,11 @@ pub(crate) fn majority_lost(silent: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::{LeaderId, LogId, Vote};
     use futures::FutureExt;
     use openraft::vote::RaftLeaderId;
 
     use super::*;
+    use crate::types::{LeaderId, LogId, Vote};
 
     const MAX: Duration = Duration::from_secs(60);
 

@@ -48,13 +48,12 @@ use crate::service::store_guard::StoreIdCheckMiddleware;
 use crate::settings::RaftSettings;
 use crate::state_machine::StateMachine;
 use crate::status::NodeStatus;
-use crate::tasks;
 use crate::tasks::addresses::follow_addresses;
 use crate::tasks::agreement::agree;
 use crate::tasks::enrolment::enrol;
 use crate::types::{NodeId, Snapshot, next_index};
 use crate::watch::WatchServer;
-use crate::{host, runtime};
+use crate::{host, runtime, tasks};
 
 /// A node of a replicated store.
 ///

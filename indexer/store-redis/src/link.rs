@@ -14,7 +14,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, Pipeline, ScriptInvocation};
-
 pub(crate) use reply::{HashFields, ScriptReply, flat_pairs};
 pub(crate) use server::{ServerInfo, ServerMemory, check_commands};
 

@@ -15,13 +15,12 @@ mod metrics;
 mod server;
 mod writer_lease;
 
-use common_server::config::host_port::host_and_port;
-use tonic::transport::Endpoint;
-
 pub use client::{RemoteSettings, RemoteStore, call_failure};
+use common_server::config::host_port::host_and_port;
 pub use expected_store::ExpectedStore;
 pub use known_deltas::requested_watch;
 pub use server::{StoreService, StoreServiceSettings};
+use tonic::transport::Endpoint;
 
 /// The metadata by which a writer says that it renews leases itself.
 const RENEWS_LEASES: &str = "kvatlas-leases";

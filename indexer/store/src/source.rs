@@ -8,9 +8,8 @@ use std::num::NonZeroUsize;
 
 use common_server::config::{ValidationErrors, host_port};
 use common_server::tls::ClientTlsPaths;
-use serde::{Deserialize, Serialize};
-
 pub use redis::{RedisMode, RedisSource, RedisUrl};
+use serde::{Deserialize, Serialize};
 pub use tls::StoreTls;
 
 /// Follows a `kvatlas store` command in a message. Such a command needs the files of `store.tls`.

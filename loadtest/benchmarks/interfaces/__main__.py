@@ -9,19 +9,16 @@ import tempfile
 from fnmatch import fnmatch
 from pathlib import Path
 
-LOADTEST = Path(__file__).resolve().parents[2]
-sys.path[1:1] = [str(LOADTEST / folder) for folder in ("outcome", "record", "live", "../proto/python")]
-
-from install import REPOSITORY, Installation  # noqa: E402
-from plan import ALTERNATIVES, INPUTS, INTERFACES, MODELS, TURNS, Cell, Settings, cells  # noqa: E402
-from processes import Failure  # noqa: E402
-from release import Release  # noqa: E402
-from tools import VLLM_VERSION, Tools  # noqa: E402
+from loadtest.benchmarks.interfaces.plan import ALTERNATIVES, INPUTS, INTERFACES, MODELS, TURNS, Cell, Settings, cells
+from loadtest.benchmarks.interfaces.tools import VLLM_VERSION, Tools
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.releases.release import Release
 
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-    parser = argparse.ArgumentParser(prog="python3 loadtest/clients speed", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.benchmarks.interfaces", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     parser.add_argument("--baseline", type=Path, help="another kvatlas, which gets the same calls")
     parser.add_argument("--llm-d", type=Path, help="llm-d's endpoint picker with the plugin; default: build it")
@@ -72,12 +69,13 @@ def main() -> None:
     release = Release.installed("vllm", VLLM_VERSION, installation, args.python)
     # gRPC, ZeroMQ and the tokenizers are among vLLM's packages.
     if not installation.is_active:
-        os.execv(installation.python, [str(installation.python), *sys.argv])
+        environment = os.environ | {"PYTHONPATH": str(REPOSITORY / "proto/python")}
+        os.execve(installation.python, [str(installation.python), *sys.orig_argv[1:]], environment)
 
     tools = Tools(release, args.llm_d and args.llm_d.resolve())
     tools.install(needs_llm_d=any(cell.interface == "llm-d" for cell in chosen))
 
-    from namespace import enter_own_network
+    from loadtest.harness.namespace import enter_own_network
 
     folder = Path(tempfile.mkdtemp(prefix="kvatlas-speed-"))
     programs = {name: path.resolve() for name in ("kvatlas", "baseline") if (path := getattr(args, name))}
@@ -86,8 +84,8 @@ def main() -> None:
     try:
         # The imports below start threads, which a user namespace does not allow before.
         enter_own_network()
-        from run import Run
-        from table import report
+        from loadtest.benchmarks.interfaces.run import Run
+        from loadtest.benchmarks.interfaces.table import report
 
         rows = Run(settings, tools).measure(chosen)
     except Failure as failure:

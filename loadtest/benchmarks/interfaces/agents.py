@@ -3,8 +3,8 @@
 import json
 from random import Random
 
-from recordings import Json
-from texts import code, identifier, prose
+from loadtest.benchmarks.interfaces.texts import code, identifier, prose
+from loadtest.real_engines.releases.recordings import Json
 
 TOOLS = 64
 # So often a step is an answer and a new task, instead of a tool call and its result.

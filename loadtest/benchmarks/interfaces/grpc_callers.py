@@ -13,10 +13,10 @@ from typing import Any
 import grpc
 from google.protobuf import descriptor_pb2, message_factory
 
-from install import REPOSITORY
-from processes import Failure
-from timing import Answer, Refusal
-from workload import MODEL, Prompt
+from loadtest.benchmarks.interfaces.timing import Answer, Refusal
+from loadtest.benchmarks.interfaces.workload import MODEL, Prompt
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.processes import Failure
 
 TIMEOUT_SECONDS = 60
 # The released API needs no compiler, and a baseline understands it too.

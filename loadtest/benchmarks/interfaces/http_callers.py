@@ -9,8 +9,8 @@ from typing import Any
 
 import kvatlas
 
-from timing import Answer, Refusal
-from workload import MODEL, Prompt, encode
+from loadtest.benchmarks.interfaces.timing import Answer, Refusal
+from loadtest.benchmarks.interfaces.workload import MODEL, Prompt, encode
 
 TIMEOUT_SECONDS = 60
 # uvicorn closes a connection that has been idle for 5 s.

@@ -12,8 +12,8 @@ from pathlib import Path
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from recordings import TEST_MODEL, Json
-from templates import GPT_OSS, PUBLISHED, harmony, read_json
+from loadtest.real_engines.releases.recordings import TEST_MODEL, Json
+from loadtest.real_engines.releases.templates import GPT_OSS, PUBLISHED, harmony, read_json
 
 # The special tokens of gpt-oss follow these.
 ORDINARY_TOKENS = 199_998

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import msgspec
 import zmq
 
-from processes import Failure, FreePorts, call
-from workload import MODEL
+from loadtest.benchmarks.interfaces.workload import MODEL
+from loadtest.harness.processes import Failure, FreePorts, call
 
 BLOCK_TOKENS = 16
 SUBSCRIPTION_MS = 60_000

@@ -8,15 +8,14 @@ from functools import partial
 from itertools import groupby, product
 from os.path import commonprefix
 
-import http_callers
-import subjects
-from plan import Cell, Settings
-from processes import FreePorts, wait_for
-from publishers import BLOCK_TOKENS, Holding, publish_to_dynamo, publish_to_kvatlas
-from servers import Launcher, Started
-from timing import CpuClock, Figure, Refusal, Subject, measure
-from tools import Tools
-from workload import Prompt, Workload
+from loadtest.benchmarks.interfaces import http_callers, subjects
+from loadtest.benchmarks.interfaces.plan import Cell, Settings
+from loadtest.benchmarks.interfaces.publishers import BLOCK_TOKENS, Holding, publish_to_dynamo, publish_to_kvatlas
+from loadtest.benchmarks.interfaces.servers import Launcher, Started
+from loadtest.benchmarks.interfaces.timing import CpuClock, Figure, Refusal, Subject, measure
+from loadtest.benchmarks.interfaces.tools import Tools
+from loadtest.benchmarks.interfaces.workload import Prompt, Workload
+from loadtest.harness.processes import FreePorts, wait_for
 
 
 @dataclass(frozen=True)

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from install import REPOSITORY
-from plan import Settings
-from processes import START_SECONDS, Failure, FreePorts, Server, wait_for
-from timing import CpuClock
-from tools import VLLM_VERSION, Tools
-from workload import MODEL
+from loadtest.benchmarks.interfaces.plan import Settings
+from loadtest.benchmarks.interfaces.timing import CpuClock
+from loadtest.benchmarks.interfaces.tools import VLLM_VERSION, Tools
+from loadtest.benchmarks.interfaces.workload import MODEL
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.processes import START_SECONDS, Failure, FreePorts, Server, wait_for
 
 ENVOY_CONFIGURATION = REPOSITORY / "router/llm-d/tests/testdata/envoy.yaml"
 

@@ -6,14 +6,13 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-import grpc_callers
-import http_callers
-from processes import ask, call, wait_for
-from recordings import Json
-from servers import Launcher, Started
-from timing import Answer, Subject
-from tools import Tools
-from workload import Prompt
+from loadtest.benchmarks.interfaces import grpc_callers, http_callers
+from loadtest.benchmarks.interfaces.servers import Launcher, Started
+from loadtest.benchmarks.interfaces.timing import Answer, Subject
+from loadtest.benchmarks.interfaces.tools import Tools
+from loadtest.benchmarks.interfaces.workload import Prompt
+from loadtest.harness.processes import ask, call, wait_for
+from loadtest.real_engines.releases.recordings import Json
 
 # KV events cover a prompt only up to its first picture.
 EXPECTED_FALLBACKS = (None, "media")

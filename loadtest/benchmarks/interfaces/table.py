@@ -4,9 +4,9 @@ import os
 from dataclasses import dataclass
 from itertools import groupby
 
-from plan import INPUTS, SCORE_INTERFACES, Cell, Settings
-from run import Row
-from timing import Figure
+from loadtest.benchmarks.interfaces.plan import INPUTS, SCORE_INTERFACES, Cell, Settings
+from loadtest.benchmarks.interfaces.run import Row
+from loadtest.benchmarks.interfaces.timing import Figure
 
 WORST_CELLS = 6
 PROBLEM_CHARACTERS = 200

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from plan import Settings
-from workload import Prompt, Workload
+from loadtest.benchmarks.interfaces.plan import Settings
+from loadtest.benchmarks.interfaces.workload import Prompt, Workload
 
 WARM_UP_SECONDS = 0.02
 IDLE_SECONDS = 0.6

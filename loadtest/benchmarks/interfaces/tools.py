@@ -5,8 +5,8 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from install import REPOSITORY
-from release import TRL, Release
+from loadtest.harness.install import REPOSITORY
+from loadtest.real_engines.releases.release import TRL, Release
 
 VLLM_VERSION = "0.36.0"
 DYNAMO = "ai-dynamo-runtime==1.8.0"
@@ -44,7 +44,13 @@ class Tools:
         installation.install_apart(self.dynamo, [DYNAMO])
 
         script = Path(__file__).with_name("models.py")
-        command = [installation.python, script, self.models, self.vllm.packages]
+        command: list[str | Path] = [
+            installation.python,
+            "-m",
+            f"{__package__}.models",
+            self.models,
+            self.vllm.packages,
+        ]
         environment = os.environ | self.vllm.environment()
         installation.step(
             "speed/models", [TRL, script.read_text()], lambda: subprocess.check_call(command, env=environment)

@@ -10,11 +10,11 @@ from random import Random
 
 import numpy
 
-from agents import draw_step, draw_tool_call, draw_tools
-from pictures import picture_url
-from plan import INPUTS
-from recordings import Json
-from texts import code, prose
+from loadtest.benchmarks.interfaces.agents import draw_step, draw_tool_call, draw_tools
+from loadtest.benchmarks.interfaces.plan import INPUTS
+from loadtest.benchmarks.interfaces.texts import code, prose
+from loadtest.real_engines.outcome.pictures import picture_url
+from loadtest.real_engines.releases.recordings import Json
 
 # Every model is served under this name, so that all get the same bytes.
 MODEL = "model"

@@ -6,17 +6,15 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
-
-import network
-from install import REPOSITORY, Installation
-from processes import Failure
-from topologies import TOPOLOGIES
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.multi_node import network
+from loadtest.real_engines.multi_node.topologies import TOPOLOGIES
 
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-    parser = argparse.ArgumentParser(prog="python3 loadtest/nodes", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.real_engines.multi_node", description=__doc__)
     parser.add_argument("topologies", nargs="*", help=f"of {', '.join(TOPOLOGIES)}; default: all")
     parser.add_argument("--ranks-per-node", type=int, default=1, help="default: %(default)s")
     parser.add_argument("--conversations", type=int, default=200, help="for each front end; default: %(default)s")
@@ -41,7 +39,7 @@ def main() -> None:
     os.environ["no_proxy"] = "*"
     network.enter(str(installation.python))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    from check import check_topology
+    from loadtest.real_engines.multi_node.check import check_topology
 
     has_held = True
     for name in args.topologies or TOPOLOGIES:

@@ -8,20 +8,20 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from conversations import OPENAI, SDK_ERRORS, Conversation, Usage, openai_usage, text
-from front_end import OPERATORS, FrontEnd
-from install import Installation
-from network import NODES
-from processes import Failure, ask
-from topologies import MODEL, Topology
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import OPENAI, SDK_ERRORS, Conversation, Usage, openai_usage, text
+from loadtest.harness.front_end import OPERATORS, FrontEnd
+from loadtest.harness.install import Installation
+from loadtest.harness.processes import Failure, ask
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.multi_node.network import NODES
+from loadtest.real_engines.multi_node.topologies import MODEL, Topology
 
 USERS_AT_ONCE = 4
 SHARES_OF_A_NODE = (0.4, 0.6)
 EXACT_SHARE_MIN = 0.95
 
 
-class PickedConversation(Conversation):  # type: ignore[misc]
+class PickedConversation(Conversation):
     """Asks Pick for an engine, and sends each turn there itself."""
 
     def _chat(self, body: dict[str, Any], streamed: bool) -> Usage:

@@ -35,7 +35,7 @@ def enter(python: str) -> None:
     if INSIDE not in os.environ:
         os.environ[INSIDE] = "1"
         as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
-        os.execvp("unshare", ["unshare", *as_root, "--net", "--mount", python, *sys.argv])
+        os.execvp("unshare", ["unshare", *as_root, "--net", "--mount", python, *sys.orig_argv[1:]])
 
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
     ip("link set lo up", "link add bridge0 type bridge", f"addr add {BRIDGE}/24 dev bridge0", "link set bridge0 up")

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from engines import sglang, vllm
-from install import Installation
-from model import narrow_model
-from network import NODES, Node
-from processes import START_SECONDS, Failure, Server, call, wait_for
+from loadtest.harness.engines import sglang, vllm
+from loadtest.harness.install import Installation
+from loadtest.harness.model import narrow_model
+from loadtest.harness.processes import START_SECONDS, Failure, Server, call, wait_for
+from loadtest.real_engines.multi_node.network import NODES, Node
 
 MODEL = "spread"
 PORT = 8000

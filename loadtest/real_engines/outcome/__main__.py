@@ -13,16 +13,21 @@ from itertools import product
 from pathlib import Path
 from subprocess import CalledProcessError, call, check_output
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "record"))
-
-from cells import CALLERS, CONDITIONS, DEFAULT_CELLS, LLM_D_CALLERS, LLM_D_CELLS, TRAFFIC, Cell
-from install import REPOSITORY, Installation
-from llm_d_table import Comparison, comparison_tables
-from release import Release
-from results import Plan
-from sources import CLIENT, EXAMPLE, GO_MODULE, Schedulers
-from table import Row, caller_table, gateway_table
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.real_engines.outcome.cells import (
+    CALLERS,
+    CONDITIONS,
+    DEFAULT_CELLS,
+    LLM_D_CALLERS,
+    LLM_D_CELLS,
+    TRAFFIC,
+    Cell,
+)
+from loadtest.real_engines.outcome.llm_d_table import Comparison, comparison_tables
+from loadtest.real_engines.outcome.results import Plan
+from loadtest.real_engines.outcome.sources import EXAMPLE, GO_MODULE, Schedulers
+from loadtest.real_engines.outcome.table import Row, caller_table, gateway_table
+from loadtest.real_engines.releases.release import Release
 
 VLLM_VERSION = "0.36.0"
 # Any slower, and `epp.speculation` would exceed its maximum.
@@ -36,7 +41,9 @@ def arguments() -> argparse.Namespace:
     parts = f"Traffic: {' '.join(TRAFFIC)}. Conditions: {' '.join(CONDITIONS)}."
     groups = " ".join(f"With --llm-d, `{group}` is {' '.join(names)}." for group, names in LLM_D_CELLS.items())
     epilog = f"{parts} Default cells: {' '.join(DEFAULT_CELLS)}. {groups}"
-    parser = argparse.ArgumentParser(prog="python3 loadtest/outcome", description=__doc__, epilog=epilog)
+    parser = argparse.ArgumentParser(
+        prog="python3 -m loadtest.real_engines.outcome", description=__doc__, epilog=epilog
+    )
 
     runs = parser.add_argument_group("what to run").add_argument
     runs("cells", nargs="*", help="each as LAYOUT+TRAFFIC[+CONDITION...]")
@@ -166,7 +173,7 @@ def main() -> None:
 
     environment = os.environ | release.environment() | {"TOKENIZERS_PARALLELISM": "false"}
     if not installation.is_active or environment != os.environ:
-        os.execve(installation.python, [str(installation.python), *sys.argv], environment)
+        os.execve(installation.python, [str(installation.python), *sys.orig_argv[1:]], environment)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     for caller in named_callers(args):
@@ -227,11 +234,10 @@ def complete(plan: Plan, cells: list[Cell], jobs: int) -> None:
     if not due:
         return
 
-    sys.path.insert(1, str(CLIENT))
-    from absent_gpu import pretend_gpu
+    from loadtest.real_engines.releases.absent_gpu import pretend_gpu
 
     pretend_gpu()
-    from forks import run_cells
+    from loadtest.real_engines.outcome.forks import run_cells
 
     run_cells(plan, due, jobs)
 

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager, suppress
 import vllm
 from aiohttp import web
 
-from cells import Cell
-from cores import CONTEXT_TOKENS
-from play_layout import MODEL
-from prompts import Prompt, encode, render
-from ranks import GAUGES, HTTP_PORT, LeastLoaded, Rank
-from recordings import Json
+from loadtest.real_engines.outcome.cells import Cell
+from loadtest.real_engines.outcome.cores import CONTEXT_TOKENS
+from loadtest.real_engines.outcome.prompts import Prompt, encode, render
+from loadtest.real_engines.outcome.ranks import GAUGES, HTTP_PORT, LeastLoaded, Rank
+from loadtest.real_engines.releases.play_layout import MODEL
+from loadtest.real_engines.releases.recordings import Json
 
 # A header has the reply, so that routers do not find it in the body.
 REPLY_HEADER = "x-scripted-reply"

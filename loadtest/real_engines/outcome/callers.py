@@ -9,14 +9,14 @@ from typing import Protocol
 
 from aiohttp import ClientError, ClientSession
 
-from api_server import END_OF_STREAM, REPLY_HEADER
-from clients import Chat
-from clock import now
-from play_layout import MODEL
-from processes import Failure
-from prompts import encode, render
-from ranks import LeastLoaded, Rank
-from recordings import Json
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.outcome.api_server import END_OF_STREAM, REPLY_HEADER
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.clock import now
+from loadtest.real_engines.outcome.prompts import encode, render
+from loadtest.real_engines.outcome.ranks import LeastLoaded, Rank
+from loadtest.real_engines.releases.play_layout import MODEL
+from loadtest.real_engines.releases.recordings import Json
 
 SECOND_SCHEDULER_SHARE = 0.5
 # Threads for blocking calls to KVAtlas. No traffic has so many requests that one waits for a thread.
@@ -50,7 +50,8 @@ class Response:
     @property
     def usage(self) -> Json:
         last_chunk = self.stream.removesuffix(END_OF_STREAM).rpartition(b"data: ")[2]
-        return json.loads(last_chunk)["usage"]
+        usage: Json = json.loads(last_chunk)["usage"]
+        return usage
 
     @property
     def cached_tokens(self) -> int:

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from layouts import MODELS
-from recordings import Json
+from loadtest.real_engines.releases.layouts import MODELS
+from loadtest.real_engines.releases.recordings import Json
 
 TRAFFIC = ["documents", "chats", "retrieval", "pictures", "reasoning", "agents", "bursts", "rising"]
 # One or both of two scorers fail, or two of the store's three nodes.

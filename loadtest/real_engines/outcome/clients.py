@@ -7,8 +7,8 @@ from functools import partial
 from math import sqrt
 from random import Random
 
-from pictures import picture_url
-from prompts import END_OF_REASONING, Message, message, text, with_picture
+from loadtest.real_engines.outcome.pictures import picture_url
+from loadtest.real_engines.outcome.prompts import END_OF_REASONING, Message, message, text, with_picture
 
 SYSTEM_PROMPTS = [message("system", text(Random(number), 1000, 2000)) for number in range(2)]
 LONG_SYSTEM_PROMPT = message("system", text(Random("long"), 8000, 8000))

@@ -14,12 +14,12 @@ from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine import EngineCoreOutput
 
-import vllm_engine
-from cells import Cell
-from layouts import MODELS
-from prompts import Prompt
-from recordings import Json
-from vllm_worker import WeightlessWorker
+from loadtest.real_engines.outcome.cells import Cell
+from loadtest.real_engines.outcome.prompts import Prompt
+from loadtest.real_engines.releases import vllm_engine
+from loadtest.real_engines.releases.layouts import MODELS
+from loadtest.real_engines.releases.recordings import Json
+from loadtest.real_engines.releases.vllm_worker import WeightlessWorker
 
 CORES = 8
 CONTEXT_TOKENS = 16_384
@@ -34,7 +34,7 @@ class Step:
     batches: list[KVEventBatch]
 
 
-class Core(vllm_engine.Engine):  # type: ignore[misc]
+class Core(vllm_engine.Engine):
     def __init__(self, config: VllmConfig, has_cpu_tier: bool) -> None:
         super().__init__(config, 0, has_cpu_tier)
         self.cache_config = config.cache_config
@@ -84,7 +84,7 @@ class Core(vllm_engine.Engine):  # type: ignore[misc]
         self._batches.append(batch)
 
 
-class ScriptedWorker(WeightlessWorker):  # type: ignore[misc]
+class ScriptedWorker(WeightlessWorker):
     """Generates the reply that the client will put into its history, so that the reply's blocks can be reused."""
 
     def init_device(self) -> None:
@@ -122,7 +122,7 @@ def build_cores(cell: Cell) -> list[Core]:
         Path(model, "config.json").write_text(json.dumps(vllm_engine.model_config(layout)))
         for _ in range(CORES):
             config = vllm_engine.configure(layout, model)
-            config.parallel_config.worker_cls = "cores.ScriptedWorker"
+            config.parallel_config.worker_cls = f"{__name__}.ScriptedWorker"
             config.scheduler_config.max_num_seqs = BATCH_SEQUENCES
             config.additional_config["cache_tokens"] = cache_tokens(cell)
             cores.append(Core(config, cell.has("cpu-tier")))

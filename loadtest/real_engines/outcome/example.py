@@ -11,11 +11,11 @@ from typing import Any
 import kvatlas
 from aiohttp import ClientSession
 
-from api_server import RANK_HEADER
-from callers import CALLS_AT_ONCE, Pool, body_of, send_over_http
-from clients import Chat
-from results import Result, Run
-from sources import file_bytes
+from loadtest.real_engines.outcome.api_server import RANK_HEADER
+from loadtest.real_engines.outcome.callers import CALLS_AT_ONCE, Pool, body_of, send_over_http
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.results import Result, Run
+from loadtest.real_engines.outcome.sources import file_bytes
 
 
 class ThroughExample:

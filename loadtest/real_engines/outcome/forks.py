@@ -11,11 +11,11 @@ from functools import partial
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 
-from cells import Cell
-from cores import Core, build_cores
-from measure import measure
-from results import Plan, Run
-from vllm_caches import COMMON_MODULES
+from loadtest.real_engines.outcome.cells import Cell
+from loadtest.real_engines.outcome.cores import Core, build_cores
+from loadtest.real_engines.outcome.measure import measure
+from loadtest.real_engines.outcome.results import Plan, Run
+from loadtest.real_engines.releases.vllm_caches import COMMON_MODULES
 
 Job = Callable[[], None]
 

@@ -13,17 +13,17 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from random import Random
 
-from cells import Cell
-from clock import now
-from deployment import Deployment
-from layouts import MODELS
-from pictures import picture_url
-from play_layout import MODEL, model_flag
-from processes import Failure, FreePorts, Server, ask, call
-from prompts import CHAT_TEMPLATE, END_OF_REASONING, message, render, with_picture
-from recordings import Json
-from results import Predictions, Run
-from vllm_engine import model_config
+from loadtest.harness.deployment import Deployment
+from loadtest.harness.processes import Failure, FreePorts, Server, ask, call
+from loadtest.real_engines.outcome.cells import Cell
+from loadtest.real_engines.outcome.clock import now
+from loadtest.real_engines.outcome.pictures import picture_url
+from loadtest.real_engines.outcome.prompts import CHAT_TEMPLATE, END_OF_REASONING, message, render, with_picture
+from loadtest.real_engines.outcome.results import Predictions, Run
+from loadtest.real_engines.releases.layouts import MODELS
+from loadtest.real_engines.releases.play_layout import MODEL, model_flag
+from loadtest.real_engines.releases.recordings import Json
+from loadtest.real_engines.releases.vllm_engine import model_config
 
 # KVAtlas reads the engines' models and versions at this interval.
 SETTLE_SECONDS = 2
@@ -181,6 +181,7 @@ class Gateways:
         self._gateways.append(self._add("gateway", number, f"--listen={address}", *flags))
 
     def _add(self, role: str, number: int, *flags: str) -> Server:
+        assert self._run.kvatlas, "only a run with KVAtlas starts its roles"
         deployment = Deployment(self._run.kvatlas, self._run.folder, self._settings, {})
         server = replace(deployment.server(role, number, self.ports.take(), flags), has_own_session=False)
         self.servers.append(server)

@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from cores import CORES
-from play_layout import MODEL
-from ranks import EVENTS_PORT, HTTP_PORT, PREFILL_TOKEN_SECONDS, REPLAY_PORT, Rank
-from recordings import Json
-from results import Run
+from loadtest.real_engines.outcome.cores import CORES
+from loadtest.real_engines.outcome.ranks import EVENTS_PORT, HTTP_PORT, PREFILL_TOKEN_SECONDS, REPLAY_PORT, Rank
+from loadtest.real_engines.outcome.results import Run
+from loadtest.real_engines.releases.play_layout import MODEL
+from loadtest.real_engines.releases.recordings import Json
 
 PRECISE_PRODUCER = "precise-prefix-cache-producer"
 PRECISE_CALLERS = ["llm-d-precise", "llm-d-redis"]

@@ -9,13 +9,19 @@ from pathlib import Path
 
 from aiohttp import ClientSession
 
-from callers import send_over_http
-from clients import Chat
-from gateways import start_servers, wait_until
-from llm_d_config import LOAD_DATABASE, PRECISE_CALLERS, REDIS, RENDERER, scrape_interval_ms
-from processes import Server, call
-from proxies import Proxy, is_listening, start_envoy
-from results import Run
+from loadtest.harness.processes import Server, call
+from loadtest.real_engines.outcome.callers import send_over_http
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.gateways import start_servers, wait_until
+from loadtest.real_engines.outcome.llm_d_config import (
+    LOAD_DATABASE,
+    PRECISE_CALLERS,
+    REDIS,
+    RENDERER,
+    scrape_interval_ms,
+)
+from loadtest.real_engines.outcome.proxies import Proxy, is_listening, start_envoy
+from loadtest.real_engines.outcome.results import Run
 
 FAILED_CALLS = r'llm_d_epp_token_producer_render_failures_total|llm_d_epp_kvatlas_calls_total\{(?!.*code="OK")'
 EVENT_MATCHES = r'llm_d_epp_kvatlas_requests_total\{.*source="events"'

@@ -11,18 +11,26 @@ from random import Random
 
 from aiohttp import ClientSession, TCPConnector
 
-from api_server import ApiServer
-from callers import Caller, send_to_rank
-from clients import Chat
-from clock import now
-from cpu_time import CpuMeter
-from gateways import POLL_SECONDS, SETTLE_SECONDS, Gateways, start_servers
-from llm_d_config import Configuration, endpoints
-from llm_d_routers import EVENT_MATCHES, FAILED_CALLS, InTurn, Router, count_sharing_routers, renderers, start_redis
-from outages import OutageMeter
-from prompts import message, text
-from ranks import HTTP_PORT, Rank
-from results import Result, Run, Work
+from loadtest.real_engines.outcome.api_server import ApiServer
+from loadtest.real_engines.outcome.callers import Caller, send_to_rank
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.clock import now
+from loadtest.real_engines.outcome.cpu_time import CpuMeter
+from loadtest.real_engines.outcome.gateways import POLL_SECONDS, SETTLE_SECONDS, Gateways, start_servers
+from loadtest.real_engines.outcome.llm_d_config import Configuration, endpoints
+from loadtest.real_engines.outcome.llm_d_routers import (
+    EVENT_MATCHES,
+    FAILED_CALLS,
+    InTurn,
+    Router,
+    count_sharing_routers,
+    renderers,
+    start_redis,
+)
+from loadtest.real_engines.outcome.outages import OutageMeter
+from loadtest.real_engines.outcome.prompts import message, text
+from loadtest.real_engines.outcome.ranks import HTTP_PORT, Rank
+from loadtest.real_engines.outcome.results import Result, Run, Work
 
 # By then every chat has begun.
 SECOND_ROUTER_SECONDS = 12

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator
 from math import inf
 from statistics import fmean
 
-from results import Result
-from table import NO_WORSE, Means, markdown
+from loadtest.real_engines.outcome.results import Result
+from loadtest.real_engines.outcome.table import NO_WORSE, Means, markdown
 
 KVATLAS = "llm-d-kvatlas"
 ESTIMATES = "llm-d-estimates"

@@ -12,24 +12,33 @@ from statistics import fmean
 
 from aiohttp import ClientSession, TCPConnector
 
-from api_server import ApiServer
-from callers import ByLoad, Caller, Copies, Pinned, Pool, ThroughProxies, TwoSchedulers, send_to_rank
-from cells import FIRST_RANKS
-from clients import SYSTEM_PROMPTS, Chat, send_traffic, system_prompts
-from clock import EventLoop, LagMeter, SlowedClock, VirtualClock, now
-from cores import Core
-from cpu_time import CpuMeter
-from example import start_examples
-from gateways import SETTLE_SECONDS, Gateways
-from llm_d_run import LlmDRun
-from namespace import enter_own_network
-from outages import OutageMeter
-from picks import ThroughPick
-from processes import Failure
-from prompts import message, text
-from proxies import Proxy, start_envoy, start_go_example, start_scheduler
-from ranks import LeastLoaded, Rank
-from results import Join, Result, Run, Work
+from loadtest.harness.namespace import enter_own_network
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.outcome.api_server import ApiServer
+from loadtest.real_engines.outcome.callers import (
+    ByLoad,
+    Caller,
+    Copies,
+    Pinned,
+    Pool,
+    ThroughProxies,
+    TwoSchedulers,
+    send_to_rank,
+)
+from loadtest.real_engines.outcome.cells import FIRST_RANKS
+from loadtest.real_engines.outcome.clients import SYSTEM_PROMPTS, Chat, send_traffic, system_prompts
+from loadtest.real_engines.outcome.clock import EventLoop, LagMeter, SlowedClock, VirtualClock, now
+from loadtest.real_engines.outcome.cores import Core
+from loadtest.real_engines.outcome.cpu_time import CpuMeter
+from loadtest.real_engines.outcome.example import start_examples
+from loadtest.real_engines.outcome.gateways import SETTLE_SECONDS, Gateways
+from loadtest.real_engines.outcome.llm_d_run import LlmDRun
+from loadtest.real_engines.outcome.outages import OutageMeter
+from loadtest.real_engines.outcome.picks import ThroughPick
+from loadtest.real_engines.outcome.prompts import message, text
+from loadtest.real_engines.outcome.proxies import Proxy, start_envoy, start_go_example, start_scheduler
+from loadtest.real_engines.outcome.ranks import LeastLoaded, Rank
+from loadtest.real_engines.outcome.results import Join, Result, Run, Work
 
 # By then every chat has begun.
 FIRST_RESTART_SECONDS = 12

@@ -2,12 +2,12 @@
 
 import asyncio
 
-from clients import Chat
-from cpu_time import CpuMeter
-from gateways import Gateways
-from prompts import encode
-from ranks import Rank
-from results import Outage
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.cpu_time import CpuMeter
+from loadtest.real_engines.outcome.gateways import Gateways
+from loadtest.real_engines.outcome.prompts import encode
+from loadtest.real_engines.outcome.ranks import Rank
+from loadtest.real_engines.outcome.results import Outage
 
 # By then every chat has begun.
 OUTAGE_SECONDS = 12

@@ -3,11 +3,11 @@
 import kvatlas
 from aiohttp import ClientSession
 
-from callers import CALLS_AT_ONCE, Pool, body_of, send_over_http
-from clients import Chat
-from play_layout import MODEL
-from processes import Failure
-from results import Result
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.outcome.callers import CALLS_AT_ONCE, Pool, body_of, send_over_http
+from loadtest.real_engines.outcome.clients import Chat
+from loadtest.real_engines.outcome.results import Result
+from loadtest.real_engines.releases.play_layout import MODEL
 
 # As `epp.serve.decision_timeout` in all runs.
 TIMEOUT_SECONDS = 20

@@ -7,8 +7,8 @@ from random import Random
 
 from tokenizers import Tokenizer
 
-from pictures import Picture, read_picture
-from recordings import TEST_MODEL, Json
+from loadtest.real_engines.outcome.pictures import Picture, read_picture
+from loadtest.real_engines.releases.recordings import TEST_MODEL, Json
 
 type Message = Json
 

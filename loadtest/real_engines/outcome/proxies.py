@@ -9,13 +9,13 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from callers import Pool
-from gateways import Gateways, wait_until
-from install import Installation
-from play_layout import MODEL
-from processes import Failure, FreePorts
-from results import Run
-from sources import envoy_configuration
+from loadtest.harness.install import Installation
+from loadtest.harness.processes import Failure, FreePorts
+from loadtest.real_engines.outcome.callers import Pool
+from loadtest.real_engines.outcome.gateways import Gateways, wait_until
+from loadtest.real_engines.outcome.results import Run
+from loadtest.real_engines.outcome.sources import envoy_configuration
+from loadtest.real_engines.releases.play_layout import MODEL
 
 # As the guide's configuration has them.
 GUIDE_LISTENER = "127.0.0.1:10000"

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from vllm.distributed.kv_events import BlockRemoved, BlockStored, ZmqEventPublisher
 from vllm.v1.engine import EngineCoreOutput
 
-from clock import now
-from cores import Core, Step
-from play_layout import MODEL
-from prompts import Prompt
-from recordings import Json
-from results import Work
+from loadtest.real_engines.outcome.clock import now
+from loadtest.real_engines.outcome.cores import Core, Step
+from loadtest.real_engines.outcome.prompts import Prompt
+from loadtest.real_engines.outcome.results import Work
+from loadtest.real_engines.releases.play_layout import MODEL
+from loadtest.real_engines.releases.recordings import Json
 
 # Replies have few and long steps, which saves CPU time.
 STEP_SECONDS = 0.06

@@ -5,7 +5,7 @@ import sys
 
 from aiohttp import web
 
-from prompts import TOKENIZER, prompt_parts
+from loadtest.real_engines.outcome.prompts import TOKENIZER, prompt_parts
 
 
 async def render_chat(request: web.Request) -> web.Response:

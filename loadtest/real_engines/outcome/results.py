@@ -5,9 +5,9 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
-from cells import LLM_D_CALLERS, Cell
-from recordings import read_lines, write_lines
-from sources import Schedulers, caller_digest, digest, file_digest, measuring_code
+from loadtest.real_engines.outcome.cells import LLM_D_CALLERS, Cell
+from loadtest.real_engines.outcome.sources import Schedulers, caller_digest, digest, file_digest, measuring_code
+from loadtest.real_engines.releases.recordings import read_lines, write_lines
 
 # A response takes about two seconds, and is compared to within 5 %.
 MEAN_LAG_SECONDS_MAX = 0.02

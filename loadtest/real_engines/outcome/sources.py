@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from install import ENVOY, REPOSITORY
+from loadtest.harness.install import ENVOY, REPOSITORY
 
 CLIENT = REPOSITORY / "proto/python"
 EXAMPLE = CLIENT / "examples/scheduler.py"
@@ -18,8 +18,8 @@ ENVOY_GUIDE = REPOSITORY / "docs/guides/deploy/envoy.md"
 
 # A change to one of these files makes all kept results obsolete.
 MEASURING_CODE = """outcome/api_server outcome/callers outcome/clients outcome/clock outcome/cores outcome/cpu_time
-    outcome/gateways outcome/measure outcome/outages outcome/pictures outcome/prompts outcome/ranks record/layouts
-    record/vllm_engine record/vllm_worker""".split()
+    outcome/gateways outcome/measure outcome/outages outcome/pictures outcome/prompts outcome/ranks releases/layouts
+    releases/vllm_engine releases/vllm_worker""".split()
 LLM_D_CODE = "outcome/llm_d_config outcome/llm_d_routers outcome/llm_d_run outcome/proxies outcome/renderer".split()
 
 
@@ -78,7 +78,7 @@ def file_bytes(file: Path) -> bytes:
 
 
 def code_digest(name: str) -> str:
-    return file_digest(REPOSITORY / f"loadtest/{name}.py")
+    return file_digest(REPOSITORY / f"loadtest/real_engines/{name}.py")
 
 
 @cache

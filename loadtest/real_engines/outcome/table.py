@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from statistics import fmean
 
-from cells import Cell
-from results import Plan, Predictions, Result
-from validity import flaws
+from loadtest.real_engines.outcome.cells import Cell
+from loadtest.real_engines.outcome.results import Plan, Predictions, Result
+from loadtest.real_engines.outcome.validity import flaws
 
 # The most that a run with events may cost, as a multiple of a reference.
 NO_WORSE = 1.05

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from cells import FIRST_RANKS
-from results import Result, Run
+from loadtest.real_engines.outcome.cells import FIRST_RANKS
+from loadtest.real_engines.outcome.results import Result, Run
 
 EVICTED_SHARE_MIN = 0.5
 SHARE_AFTER_RESTARTS_MIN = 0.1

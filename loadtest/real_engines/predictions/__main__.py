@@ -6,14 +6,14 @@ import signal
 import sys
 from pathlib import Path
 
-from engines import all_engines
-from install import REPOSITORY, Installation
-from processes import Failure
+from loadtest.harness.engines import all_engines
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.processes import Failure
 
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-    parser = argparse.ArgumentParser(prog="python3 loadtest/live", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.real_engines.predictions", description=__doc__)
     parser.add_argument("scenarios", nargs="*", default=["*"], help="names or patterns, as in 'vllm-*'; default: all")
     parser.add_argument("--kvatlas", type=Path, default=target / "release/kvatlas", help="default: %(default)s")
     picker_help = "llm-d's endpoint picker with the plugin, for `vllm-llm-d`; default: %(default)s"
@@ -42,10 +42,10 @@ def main() -> None:
         return
     # The SDKs are among vLLM's packages.
     if not installation.is_active:
-        os.execv(installation.python, [str(installation.python), *sys.argv])
+        os.execv(installation.python, [str(installation.python), *sys.orig_argv[1:]])
     os.environ["no_proxy"] = "127.0.0.1,127.0.0.2,127.0.0.3,localhost"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    from suite import play_all
+    from loadtest.real_engines.predictions.suite import play_all
 
     kvatlas, llm_d_picker = args.kvatlas.resolve(), args.llm_d.resolve()
     try:

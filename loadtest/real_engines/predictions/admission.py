@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import openai
 
-from conversations import OPENAI, REPLY_TOKENS, text
-from model import MODEL
-from processes import ask
-from scenarios import Run, Scenario
+from loadtest.harness.conversations import OPENAI, REPLY_TOKENS, text
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import ask
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 # Six such conversations fit into the caches of two engines.
 AGENTS = 12

@@ -10,10 +10,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from front_end import CLIENTS
-from model import MODEL
-from processes import Failure, Server, ask, call, wait_for
-from scenarios import Run, Scenario
+from loadtest.harness.front_end import CLIENTS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Failure, Server, ask, call, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 APIS = ("/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages")
 WORDS = "river stone market winter garden letter window horse silver bridge candle forest".split()

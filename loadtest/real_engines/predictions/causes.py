@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.request import Request
 
-from conversations import text
-from engines import CACHE_TOKENS, SEQUENCES
-from front_end import CLIENTS, OPERATORS
-from model import MODEL
-from processes import WITHOUT_PROXY, ask, wait_for
-from scenarios import Run, Scenario
-from traffic import BLOCK_TOKENS, SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import text
+from loadtest.harness.engines import CACHE_TOKENS, SEQUENCES
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import WITHOUT_PROXY, ask, wait_for
+from loadtest.harness.traffic import BLOCK_TOKENS, SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 RIGHT_SHARE = 0.95
 WORDS = 240

@@ -5,10 +5,10 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-from front_end import CLIENTS, OPERATORS
-from model import MODEL
-from processes import Failure, call, wait_for
-from scenarios import Run, Scenario
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Failure, call, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 PLACES = 2
 REPLY_TOKENS = 80

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import yaml
 
-from conversations import API_KEY
-from front_end import CLIENTS, OPERATORS
-from install import REPOSITORY, Installation
-from model import MODEL
-from processes import Server, ask
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import API_KEY
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Server, ask
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 # LiteLLM would download these tables.
 TABLES = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES")

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import yaml
 
-from conversations import SDK_ERRORS, Conversation, Usage, text
-from deployment import SCORERS, SCORERS_GRPC
-from engines import LLM_D_ENGINES
-from front_end import CLIENTS
-from install import REPOSITORY
-from model import VISION_MODEL, vision_model
-from pictures import noise
-from processes import Failure, FreePorts, Server, ask, call, wait_for
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS, Turn
+from loadtest.harness.conversations import SDK_ERRORS, Conversation, Usage, text
+from loadtest.harness.deployment import SCORERS, SCORERS_GRPC
+from loadtest.harness.engines import LLM_D_ENGINES
+from loadtest.harness.front_end import CLIENTS
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.model import VISION_MODEL, vision_model
+from loadtest.harness.processes import Failure, FreePorts, Server, ask, call, wait_for
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS, Turn
+from loadtest.real_engines.predictions.pictures import noise
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 # The number is odd, so each turn of a conversation passes another picker than the turn before it.
 CONVERSATIONS = 9

@@ -10,12 +10,12 @@ import uuid
 from dataclasses import dataclass
 from typing import Any
 
-from front_end import CLIENTS, OPERATORS
-from lmcache_engines import CHUNK_TOKENS, LOG_RECORDS, Node, nodes, start_nodes
-from model import MODEL
-from processes import ask, wait_for
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import ask, wait_for
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.lmcache_engines import CHUNK_TOKENS, LOG_RECORDS, Node, nodes, start_nodes
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 CHATS = 40
 FOUND_MIN = 36

@@ -4,10 +4,10 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from engines import FREE_PORTS, vllm
-from install import Installation
-from model import narrow_model
-from processes import Server, ask, start_all
+from loadtest.harness.engines import FREE_PORTS, vllm
+from loadtest.harness.install import Installation
+from loadtest.harness.model import narrow_model
+from loadtest.harness.processes import Server, ask, start_all
 
 LMCACHE = "lmcache==0.5.7.post1"
 # LMCache's own list of requirements asks for the libraries of a GPU. It runs on vLLM's packages and these.

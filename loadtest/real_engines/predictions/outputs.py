@@ -14,9 +14,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from front_end import CLIENTS, OPERATORS
-from model import ADAPTED_MODULE, ADAPTER_FILE
-from processes import ask, call
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import ADAPTED_MODULE, ADAPTER_FILE
+from loadtest.harness.processes import ask, call
 
 # Two whole blocks of vLLM, and a rest that is computed each time.
 PROMPT_TOKENS = 70

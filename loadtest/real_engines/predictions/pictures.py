@@ -11,12 +11,12 @@ from functools import partial
 
 from PIL import Image
 
-from conversations import Conversation, text
-from front_end import OPERATORS
-from model import VISION_MODEL, vision_model
-from processes import ask
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import Conversation, text
+from loadtest.harness.front_end import OPERATORS
+from loadtest.harness.model import VISION_MODEL, vision_model
+from loadtest.harness.processes import ask
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 ROUNDS = 3
 PICTURES_IN_A_ROUND = 4

@@ -2,10 +2,10 @@
 
 import time
 
-from conversations import APIS, Conversation, text
-from model import MODEL
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import APIS, Conversation, text
+from loadtest.harness.model import MODEL
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 CONVERSATIONS_PER_API = 4
 # More than two of vLLM's default blocks, which have 128 tokens on CPUs.

@@ -4,15 +4,19 @@ import random
 import time
 from collections.abc import Sequence
 
-from conversations import APIS, Conversation
-from install import REPOSITORY
-from model import MODEL
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import APIS, Conversation
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.model import MODEL
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 PASSAGE_CHARACTERS = 500
 # Files, and whether their lines are numbered, as coding agents send them.
-SOURCES = (("docs/guides/*/*.md", False), ("scorer/server/src/*.rs", True), ("loadtest/live/*.py", False))
+SOURCES = (
+    ("docs/guides/*/*.md", False),
+    ("scorer/server/src/*.rs", True),
+    ("loadtest/real_engines/predictions/*.py", False),
+)
 # A busy machine then decides as an idle one.
 PATIENCE = ("--set=epp.scorer_timeout=10s", "--set=epp.serve.decision_timeout=20s")
 

@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 
-from apart import APIS, Question, question
-from engines import ADMIN_KEY, FIRST_WEIGHTS, tier_folder
-from front_end import CLIENTS, OPERATORS
-from manual import documented_line
-from model import MODEL, drawn_adapter, drawn_model
-from outputs import (
+from loadtest.harness.engines import ADMIN_KEY, FIRST_WEIGHTS, tier_folder
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.manual import documented_line
+from loadtest.harness.model import MODEL, drawn_adapter, drawn_model
+from loadtest.harness.processes import Server, ask, call, wait_for
+from loadtest.real_engines.predictions.apart import APIS, Question, question
+from loadtest.real_engines.predictions.outputs import (
     ABORTED,
     FAILED,
     Answer,
@@ -28,8 +29,7 @@ from outputs import (
     steady_traffic,
     through_proxy,
 )
-from processes import Server, ask, call, wait_for
-from scenarios import Run, Scenario
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 GUIDE = "docs/guides/engines/manage.md"
 # The guide's name for the adapter.

@@ -1,8 +1,9 @@
 """Records answers and metrics of working engines into testdata/, for stand-ins in tests.
 
-python3 loadtest/live/record_answers.py target/live sglang sglang-apart vllm-nixl vllm-refused vllm-offloading
+python3 -m loadtest.real_engines.predictions.record_answers target/live \\
+    sglang sglang-apart vllm-nixl vllm-refused vllm-offloading
 
-Engines that already run are used as they are. `python3 loadtest/live --stop` stops them all.
+Engines that already run are used as they are. `python3 -m loadtest.real_engines.predictions --stop` stops them all.
 """
 
 import random
@@ -14,10 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from engines import ADMIN_KEY, BOOTSTRAP_PORT, CLOSED_PORT, all_engines
-from install import REPOSITORY, Installation
-from model import MODEL
-from processes import Server, ask, call, wait_for
+from loadtest.harness.engines import ADMIN_KEY, BOOTSTRAP_PORT, CLOSED_PORT, all_engines
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Server, ask, call, wait_for
 
 VERSIONS = {"sglang": "v1.0.2", "vllm": "v0.32.0"}
 PROMPT = "The capital of France is"

@@ -1,6 +1,7 @@
 """Records two vLLMs with a CPU, a `p2p` and an `fs` tier, for the test that holds the simulator to them.
 
-target/live/venv/bin/python loadtest/live/record_tiers.py target/live > testdata/vllm/experiments/tiers.jsonl
+target/live/venv/bin/python -m loadtest.real_engines.predictions.record_tiers target/live \\
+    > testdata/vllm/experiments/tiers.jsonl
 """
 
 import base64
@@ -17,10 +18,10 @@ from typing import Any
 
 import zmq
 
-from engines import fs_tier, tier_folder, with_tiers
-from install import Installation
-from model import MODEL
-from processes import Server, ask, call
+from loadtest.harness.engines import fs_tier, tier_folder, with_tiers
+from loadtest.harness.install import Installation
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Server, ask, call
 
 FLAGS = "--prefix-caching-hash-algo sha256_cbor --num-gpu-blocks-override 9 --max-model-len 224"
 CPU_BLOCKS = 12

@@ -3,11 +3,11 @@
 import time
 from dataclasses import replace
 
-from apart import start, tokens_from, total
-from engines import UPDATE_FLAG
-from processes import Server, wait_for
-from scenarios import Run, Scenario
-from steady import expect_answers, steady_questions
+from loadtest.harness.engines import UPDATE_FLAG
+from loadtest.harness.processes import Server, wait_for
+from loadtest.real_engines.predictions.apart import start, tokens_from, total
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
+from loadtest.real_engines.predictions.steady import expect_answers, steady_questions
 
 SECONDS_BETWEEN_QUESTIONS = 3
 SECONDS_TO_NOTICE = 60

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from engines import ADMIN_KEY
-from front_end import FrontEnd
-from install import Installation
-from model import ADAPTER, ALIAS, MODEL, template_with_tools
-from processes import Failure, Server, ask, call, wait_for
-from traffic import Traffic, Turn
+from loadtest.harness.engines import ADMIN_KEY
+from loadtest.harness.front_end import FrontEnd
+from loadtest.harness.install import Installation
+from loadtest.harness.model import ADAPTER, ALIAS, MODEL, template_with_tools
+from loadtest.harness.processes import Failure, Server, ask, call, wait_for
+from loadtest.harness.traffic import Traffic, Turn
 
 SECONDS_TO_NOTICE_A_PAUSE = 5
 SECONDS_FOR_A_CHANGE_OF_TRUST = 5

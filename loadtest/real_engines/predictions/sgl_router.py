@@ -1,6 +1,6 @@
 """A client that calls as sgl-router does gets each engine's cached tokens, also after processes were killed.
 
-sgl-router has no package. The client follows the source that loadtest/live/README.md names, and does not
+sgl-router has no package. The client follows the source that the README beside this file names, and does not
 use our `.proto` file.
 """
 
@@ -14,11 +14,11 @@ from typing import Any
 import grpc
 from google.protobuf import empty_pb2, unknown_fields, wrappers_pb2
 
-from deployment import SCORERS, SGL_ROUTER_PORTS
-from engines import ADMIN_KEY, PAGE_TOKENS, SGL_ROUTER_ENGINES
-from model import MODEL
-from processes import Failure, Server, ask, call, wait_for
-from scenarios import Run, Scenario
+from loadtest.harness.deployment import SCORERS, SGL_ROUTER_PORTS
+from loadtest.harness.engines import ADMIN_KEY, PAGE_TOKENS, SGL_ROUTER_ENGINES
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Failure, Server, ask, call, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 METHOD = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"
 TIMEOUT_SECONDS = 0.1

@@ -11,11 +11,17 @@ from functools import partial
 
 import grpc
 
-from deployment import SCORERS, SGL_ROUTER_PORTS
-from engines import ADMIN_KEY, PAGE_TOKENS, RANKS, SGL_ROUTER_ENGINES_WITH_RANKS, SGL_ROUTER_WARM_ENGINES
-from processes import Failure, Server, ask, start_all, wait_for
-from scenarios import Run, Scenario
-from sgl_router import SYSTEM_PROMPT, matched_tokens
+from loadtest.harness.deployment import SCORERS, SGL_ROUTER_PORTS
+from loadtest.harness.engines import (
+    ADMIN_KEY,
+    PAGE_TOKENS,
+    RANKS,
+    SGL_ROUTER_ENGINES_WITH_RANKS,
+    SGL_ROUTER_WARM_ENGINES,
+)
+from loadtest.harness.processes import Failure, Server, ask, start_all, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
+from loadtest.real_engines.predictions.sgl_router import SYSTEM_PROMPT, matched_tokens
 
 FOUND_SHARE_MIN = 0.95
 # If a chat's newest turns are evicted, only pages from before the loss may be left, which prove nothing.

@@ -6,13 +6,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from apart import APIS, question, start, total
-from engines import BOOTSTRAP_PORT, CLOSED_PORT
-from front_end import CLIENTS
-from model import MODEL
-from processes import ask, call, wait_for
-from scenarios import Run, Scenario
-from steady import expect_answers, steady_questions
+from loadtest.harness.engines import BOOTSTRAP_PORT, CLOSED_PORT
+from loadtest.harness.front_end import CLIENTS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import ask, call, wait_for
+from loadtest.real_engines.predictions.apart import APIS, question, start, total
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
+from loadtest.real_engines.predictions.steady import expect_answers, steady_questions
 
 PROMPT = "The capital of France is"
 REPLY_TOKENS = 3

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
-from deployment import SCORERS
-from engines import ADMIN_KEY, PAGE_TOKENS, SNAPSHOT_ENGINES
-from model import MODEL
-from processes import Server, ask, wait_for
-from scenarios import Run, Scenario
+from loadtest.harness.deployment import SCORERS
+from loadtest.harness.engines import ADMIN_KEY, PAGE_TOKENS, SNAPSHOT_ENGINES
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Server, ask, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 PROMPTS_COMPARED = 100
 # After the flush. The other compared prompts are from before it.

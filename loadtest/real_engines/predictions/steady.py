@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 
-from apart import APIS, Question, question
-from processes import Failure
-from scenarios import Run
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.predictions.apart import APIS, Question, question
+from loadtest.real_engines.predictions.scenarios import Run
 
 OPEN_QUESTIONS_MAX = 8
 

@@ -17,11 +17,11 @@ from typing import Any
 import anthropic
 import openai
 
-from conversations import ANTHROPIC, APIS, OPENAI, SDK_ERRORS
-from front_end import CLIENTS, OPERATORS
-from model import MODEL
-from processes import Failure, call, wait_for
-from scenarios import Run, Scenario
+from loadtest.harness.conversations import ANTHROPIC, APIS, OPENAI, SDK_ERRORS
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Failure, call, wait_for
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 SECONDS_TO_RAISE = 20
 KEEP_ALIVE_SECONDS = 15

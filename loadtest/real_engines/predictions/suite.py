@@ -5,35 +5,37 @@ import time
 from fnmatch import fnmatch
 from pathlib import Path
 
-import admission
-import apart
-import causes
-import full_batch
-import litellm_proxy
-import llm_d
-import lmcache_chats
-import pictures
-import quickstart
-import real_text
-import recipes
-import rolling_update
-import scenarios
-import sgl_router
-import sgl_router_chats
-import sglang_apart
-import snapshots
-import streams
-import tenants
-import transfers
-import two_kinds
-import warm
-from conversations import SDK_ERRORS
-from engines import all_engines
-from front_end import FrontEnd
-from install import Installation
-from processes import Failure, Server, start_all
-from scenarios import Run
-from traffic import Traffic
+from loadtest.harness.conversations import SDK_ERRORS
+from loadtest.harness.engines import all_engines
+from loadtest.harness.front_end import FrontEnd
+from loadtest.harness.install import Installation
+from loadtest.harness.processes import Failure, Server, start_all
+from loadtest.harness.traffic import Traffic
+from loadtest.real_engines.predictions import (
+    admission,
+    apart,
+    causes,
+    full_batch,
+    litellm_proxy,
+    llm_d,
+    lmcache_chats,
+    pictures,
+    quickstart,
+    real_text,
+    recipes,
+    rolling_update,
+    scenarios,
+    sgl_router,
+    sgl_router_chats,
+    sglang_apart,
+    snapshots,
+    streams,
+    tenants,
+    transfers,
+    two_kinds,
+    warm,
+)
+from loadtest.real_engines.predictions.scenarios import Run
 
 # Scenarios with the same engines follow each other, and one that stops engines is the last of them.
 SCENARIOS = {

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from conversations import REPLY_TOKENS, Usage, text
-from engines import TENANT_ENGINES
-from front_end import CLIENTS, ENTRY_CLIENTS
-from model import MODEL
-from processes import ask, call
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import REPLY_TOKENS, Usage, text
+from loadtest.harness.engines import TENANT_ENGINES
+from loadtest.harness.front_end import CLIENTS, ENTRY_CLIENTS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import ask, call
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 GUESSES = 100
 # Enough to show that a right guess would be noticed.

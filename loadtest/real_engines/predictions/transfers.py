@@ -12,14 +12,14 @@ from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from typing import Any
 
-from apart import APIS, SECONDS_AFTER_A_DEATH, WORDS, expect_right, question, total
-from conversations import OPENAI
-from engines import SEQUENCES
-from front_end import CLIENTS, OPERATORS
-from model import MODEL
-from processes import Server, ask, call, wait_for
-from scenarios import Run, Scenario
-from traffic import BLOCK_TOKENS, SECONDS_BETWEEN_TURNS
+from loadtest.harness.conversations import OPENAI
+from loadtest.harness.engines import SEQUENCES
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.model import MODEL
+from loadtest.harness.processes import Server, ask, call, wait_for
+from loadtest.harness.traffic import BLOCK_TOKENS, SECONDS_BETWEEN_TURNS
+from loadtest.real_engines.predictions.apart import APIS, SECONDS_AFTER_A_DEATH, WORDS, expect_right, question, total
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 # On a processor, computing a few blocks takes seconds, and each sequence slows the others.
 SLOW = ("--set", "epp.policy.prefill_rate=100", "--set", "epp.policy.sequence_delay_us=100000")

@@ -1,8 +1,8 @@
 """The quickstart's pool: one vLLM and one SGLang. They differ in their block size, and in how they render a chat."""
 
-from processes import Server
-from scenarios import Run, Scenario
-from traffic import Turn
+from loadtest.harness.processes import Server
+from loadtest.harness.traffic import Turn
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 ENGINES = ("readme-vllm", "readme-sglang")
 REQUESTS_MIN = 32

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from conversations import Usage, text
-from deployment import GATEWAYS, PICKERS, SCORERS
-from engines import CACHE_TOKENS, WARM_ENGINES, WRAPPED_STEPS
-from front_end import CLIENTS, OPERATORS
-from processes import Server, ask, wait_for
-from scenarios import Run, Scenario
-from traffic import SECONDS_BETWEEN_TURNS, Turn
+from loadtest.harness.conversations import Usage, text
+from loadtest.harness.deployment import GATEWAYS, PICKERS, SCORERS
+from loadtest.harness.engines import CACHE_TOKENS, WARM_ENGINES, WRAPPED_STEPS
+from loadtest.harness.front_end import CLIENTS, OPERATORS
+from loadtest.harness.processes import Server, ask, wait_for
+from loadtest.harness.traffic import SECONDS_BETWEEN_TURNS, Turn
+from loadtest.real_engines.predictions.scenarios import Run, Scenario
 
 CHAT = "/v1/chat/completions"
 CONVERSATIONS_TO_LEARN = 2

@@ -7,18 +7,16 @@ import sys
 from pathlib import Path
 from subprocess import CalledProcessError
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
-
-from install import REPOSITORY, Installation
-from processes import Failure
-from release import Release
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.releases.release import Release
 
 PAIRED_RELEASES = [("vllm", "0.36.0"), ("sglang", "1.0.2")]
 
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-    parser = argparse.ArgumentParser(prog="python3 loadtest/record", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.real_engines.releases", description=__doc__)
     parser.add_argument("engine", choices=["vllm", "sglang", "pairs"], help="pairs runs 'pairs/*' for both engines")
     parser.add_argument("version", nargs="?", help="as on PyPI, such as 0.36.0, or newest")
     parser.add_argument("checks", nargs="*", default=["*"], help="patterns, as in 'layouts/gemma*'; default: all")
@@ -54,9 +52,9 @@ def main() -> None:
 
     # ZeroMQ and the tokenizer are among vLLM's packages.
     if not installation.is_active:
-        os.execv(installation.python, [str(installation.python), *sys.argv])
+        os.execv(installation.python, [str(installation.python), *sys.orig_argv[1:]])
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    from checks import Checks
+    from loadtest.real_engines.releases.checks import Checks
 
     is_equal = True
     try:

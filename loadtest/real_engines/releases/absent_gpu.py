@@ -15,7 +15,7 @@ from unittest.mock import MagicMock
 
 import torch
 
-from vllm_server import inspect_models_in_process
+from loadtest.real_engines.releases.vllm_server import inspect_models_in_process
 
 COMPILED_KERNELS = """_C _C_stable_libtorch _moe_C _moe_C_stable_libtorch _flashmla_C _flashmla_extension_C _flashkda_C
     _deepselect_C vllm_flash_attn._vllm_fa2_C vllm_flash_attn._vllm_fa3_C""".split()

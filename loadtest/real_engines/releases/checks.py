@@ -7,17 +7,16 @@ from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
 
-import encoders
-import interface
-from layouts import all_layouts
-from pairs import all_setups
-from play_layout import play_layout
-from play_pairs import play_setup
-from play_prompts import play_prompts
-from processes import Failure
-from recordings import Outcome
-from release import Release
-from templates import all_models, model_folder, write_model
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.releases import encoders, interface
+from loadtest.real_engines.releases.layouts import all_layouts
+from loadtest.real_engines.releases.pairs import all_setups
+from loadtest.real_engines.releases.play_layout import play_layout
+from loadtest.real_engines.releases.play_pairs import play_setup
+from loadtest.real_engines.releases.play_prompts import play_prompts
+from loadtest.real_engines.releases.recordings import Outcome
+from loadtest.real_engines.releases.release import Release
+from loadtest.real_engines.releases.templates import all_models, model_folder, write_model
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from play_prompts import SCORE_FIELDS
-from processes import Server, ask, call, wait_for
-from recordings import TEST_MODEL, TESTDATA, Json, read_lines
-from release import Release
-from standalone import free_address
+from loadtest.harness.processes import Server, ask, call, wait_for
+from loadtest.real_engines.releases.play_prompts import SCORE_FIELDS
+from loadtest.real_engines.releases.recordings import TEST_MODEL, TESTDATA, Json, read_lines
+from loadtest.real_engines.releases.release import Release
+from loadtest.real_engines.releases.standalone import free_address
 
 CONTEXT = 131072
 DEEPSEEK = {

@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from install import REPOSITORY
-from recordings import TESTDATA, Outcome
-from release import Release
+from loadtest.harness.install import REPOSITORY
+from loadtest.real_engines.releases.recordings import TESTDATA, Outcome
+from loadtest.real_engines.releases.release import Release
 
 METRIC_READERS = ["common/engine/src", "pool/monitor/src"]
 # Prometheus's client appends these to the names of counters and histograms.

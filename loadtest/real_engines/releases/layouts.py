@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal
 
-from recordings import Json
+from loadtest.real_engines.releases.recordings import Json
 
 RANDOM_LAYOUTS = 50
 

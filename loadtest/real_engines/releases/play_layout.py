@@ -13,10 +13,10 @@ from tempfile import TemporaryDirectory
 
 import zmq
 
-from processes import Failure, ask, wait_for
-from recordings import TEST_MODEL, Json, Outcome, read_lines
-from standalone import free_address, standalone
-from workload import ADAPTERS
+from loadtest.harness.processes import Failure, ask, wait_for
+from loadtest.real_engines.releases.recordings import TEST_MODEL, Json, Outcome, read_lines
+from loadtest.real_engines.releases.standalone import free_address, standalone
+from loadtest.real_engines.releases.workload import ADAPTERS
 
 MODEL = "recorded"
 # Scorers link blocks in the background, which a real engine's prefill gives them the time for.

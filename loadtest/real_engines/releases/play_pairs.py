@@ -3,9 +3,9 @@
 from collections import Counter
 from pathlib import Path
 
-from pairs import Setup
-from play_layout import Prediction, play
-from recordings import Outcome
+from loadtest.real_engines.releases.pairs import Setup
+from loadtest.real_engines.releases.play_layout import Prediction, play
+from loadtest.real_engines.releases.recordings import Outcome
 
 # After missed events, `partial` allows a few evicted blocks, and `done` a few missing ones.
 BROKEN_SHARE_MAX = 0.02

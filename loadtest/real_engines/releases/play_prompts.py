@@ -4,10 +4,10 @@ import json
 from os.path import commonprefix
 from pathlib import Path
 
-from processes import call
-from recordings import TESTDATA, Json, Outcome, read_lines
-from standalone import standalone
-from templates import Vocabulary, model_folder, requests_for
+from loadtest.harness.processes import call
+from loadtest.real_engines.releases.recordings import TESTDATA, Json, Outcome, read_lines
+from loadtest.real_engines.releases.standalone import standalone
+from loadtest.real_engines.releases.templates import Vocabulary, model_folder, requests_for
 
 SCORE_FIELDS = {"/v1/chat/completions": "chat", "/v1/responses": "responses", "/v1/messages": "messages"}
 # In the error for a request that KVAtlas would send to an engine on purpose.

@@ -10,7 +10,7 @@ from typing import Any
 
 Json = dict[str, Any]
 
-TESTDATA = Path(__file__).resolve().parents[2] / "testdata"
+TESTDATA = Path(__file__).resolve().parents[3] / "testdata"
 TEST_MODEL = TESTDATA / "vllm/model"
 
 

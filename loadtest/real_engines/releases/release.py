@@ -5,7 +5,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from install import SGLANG_LIBRARIES, Installation, install_sglang_stubs
+from loadtest.harness.install import REPOSITORY, SGLANG_LIBRARIES, Installation, install_sglang_stubs
 
 # What vLLM imports beyond the requirements of the live suite's older release.
 VLLM_LIBRARIES = ["meteorjson", "orjson", "compressed-tensors==0.20.1"]
@@ -43,9 +43,8 @@ class Release:
 
     def environment(self) -> dict[str, str]:
         """For a process that imports this release."""
-        here = Path(__file__).resolve().parent
         return {
-            "PYTHONPATH": os.pathsep.join(map(str, [here, here.with_name("live"), self.packages])),
+            "PYTHONPATH": os.pathsep.join(map(str, [REPOSITORY, REPOSITORY / "proto/python", self.packages])),
             "PYTHONDONTWRITEBYTECODE": "",
             "GLOO_SOCKET_IFNAME": "lo",
             "HF_HUB_OFFLINE": "1",
@@ -60,7 +59,12 @@ class Release:
         }
 
     def command(self, script: str, *arguments: str | Path) -> list[str]:
-        return [str(self.installation.python), str(Path(__file__).with_name(script)), *map(str, arguments)]
+        return [
+            str(self.installation.python),
+            "-m",
+            f"{__package__}.{script.removesuffix('.py')}",
+            *map(str, arguments),
+        ]
 
     def run(self, script: str, *arguments: str | Path) -> Path:
         """Runs a script of this folder with this release, and returns the file that has its errors."""

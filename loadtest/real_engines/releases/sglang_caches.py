@@ -5,11 +5,11 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from pairs import REQUESTS, Setup, all_setups
-from recordings import TEST_MODEL, Json, record_in_fork, write_lines
-from sglang_engine import SPAN, WINDOW, Engine
-from templates import read_json
-from workload import Workload
+from loadtest.real_engines.releases.pairs import REQUESTS, Setup, all_setups
+from loadtest.real_engines.releases.recordings import TEST_MODEL, Json, record_in_fork, write_lines
+from loadtest.real_engines.releases.sglang_engine import SPAN, WINDOW, Engine
+from loadtest.real_engines.releases.templates import read_json
+from loadtest.real_engines.releases.workload import Workload
 
 PAGE_SIZES = {"pages-of-16": 16, "pages-of-1": 1, "pages-and-windows": 16}
 

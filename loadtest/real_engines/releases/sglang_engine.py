@@ -19,8 +19,8 @@ from sglang.srt.mem_cache.cache_init_params import CacheInitParams
 from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TREE_WINDOW, TreeSlot
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from pairs import Features
-from workload import ADAPTERS, TOKEN_IDS, Prompt
+from loadtest.real_engines.releases.pairs import Features
+from loadtest.real_engines.releases.workload import ADAPTERS, TOKEN_IDS, Prompt
 
 # All in tokens.
 SPAN = 96

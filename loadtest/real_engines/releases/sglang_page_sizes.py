@@ -2,9 +2,9 @@
 
 import base64
 
-from pairs import REQUESTS, Features
-from sglang_engine import Engine
-from workload import Workload
+from loadtest.real_engines.releases.pairs import REQUESTS, Features
+from loadtest.real_engines.releases.sglang_engine import Engine
+from loadtest.real_engines.releases.workload import Workload
 
 PAGE_SIZES = [1, 16, 64]
 # A prompt has about two spans.

@@ -21,8 +21,8 @@ from sglang.srt.entrypoints.openai.serving_responses import OpenAIServingRespons
 from sglang.srt.parser.template_manager import TemplateManager
 from transformers import PreTrainedConfig, PreTrainedTokenizerFast
 
-from recordings import Json, record_in_fork, write_lines
-from templates import Vocabulary, describe_harmony, model_folder, read_json, requests_for
+from loadtest.real_engines.releases.recordings import Json, record_in_fork, write_lines
+from loadtest.real_engines.releases.templates import Vocabulary, describe_harmony, model_folder, read_json, requests_for
 
 # For other models, the parsers are those that SGLang suggests for their templates.
 NAMED_PARSERS = {

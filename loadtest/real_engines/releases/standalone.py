@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from processes import Server
+from loadtest.harness.processes import Server
 
 
 def free_address() -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from openai_harmony import HarmonyEncoding, HarmonyEncodingName, load_harmony_encoding
 from tokenizers import Tokenizer
 
-from recordings import TEST_MODEL, TESTDATA, Json, read_lines
+from loadtest.real_engines.releases.recordings import TEST_MODEL, TESTDATA, Json, read_lines
 
 PUBLISHED = TESTDATA / "vllm/prompts"
 SGLANG_RECORDING = TESTDATA / "sglang/prompts/v1.0.1-qwen3.jsonl"

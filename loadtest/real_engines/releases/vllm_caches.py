@@ -7,10 +7,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from absent_gpu import pretend_gpu
-from layouts import PAIRED, all_layouts
-from pairs import REQUESTS, Features, all_setups
-from recordings import record_in_fork
+from loadtest.real_engines.releases.absent_gpu import pretend_gpu
+from loadtest.real_engines.releases.layouts import PAIRED, all_layouts
+from loadtest.real_engines.releases.pairs import REQUESTS, Features, all_setups
+from loadtest.real_engines.releases.recordings import record_in_fork
 
 # vLLM imports these late, which would cost each fork seconds.
 COMMON_MODULES = ["vllm.model_executor.models.deepseek_v2", "vllm.v1.attention.backends.flash_attn"]
@@ -18,7 +18,7 @@ COMMON_MODULES = ["vllm.model_executor.models.deepseek_v2", "vllm.v1.attention.b
 
 def main() -> None:
     pretend_gpu()
-    from vllm_engine import record
+    from loadtest.real_engines.releases.vllm_engine import record
 
     for module in COMMON_MODULES:
         importlib.import_module(module)

@@ -22,11 +22,11 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.request import Request
 
-from layouts import Layout
-from pairs import Features
-from recordings import Json, write_lines
-from vllm_worker import Geometry, reach
-from workload import ADAPTERS, Prompt, Workload
+from loadtest.real_engines.releases.layouts import Layout
+from loadtest.real_engines.releases.pairs import Features
+from loadtest.real_engines.releases.recordings import Json, write_lines
+from loadtest.real_engines.releases.vllm_worker import Geometry, reach
+from loadtest.real_engines.releases.workload import ADAPTERS, Prompt, Workload
 
 CONTEXT_TOKENS = 65536
 PLACEHOLDER_TOKEN = 5
@@ -78,7 +78,7 @@ def configure(layout: Layout, model: str) -> VllmConfig:
         enable_prefix_caching=True,
         max_num_seqs=8,
         kv_events_config=KVEventsConfig(enable_kv_cache_events=True, publisher="null"),
-        worker_cls="vllm_worker.WeightlessWorker",
+        worker_cls="loadtest.real_engines.releases.vllm_worker.WeightlessWorker",
         additional_config={"layers": [asdict(layer) for layer in layout.layers]},
         **layout.arguments,
     )

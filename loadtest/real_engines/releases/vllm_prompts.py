@@ -10,9 +10,9 @@ from pathlib import Path
 
 import httpx
 
-from recordings import Json, record_in_fork, write_lines
-from templates import Vocabulary, describe_harmony, model_folder, read_json, requests_for
-from vllm_server import use_processor
+from loadtest.real_engines.releases.recordings import Json, record_in_fork, write_lines
+from loadtest.real_engines.releases.templates import Vocabulary, describe_harmony, model_folder, read_json, requests_for
+from loadtest.real_engines.releases.vllm_server import use_processor
 
 use_processor()
 

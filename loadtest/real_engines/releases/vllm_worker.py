@@ -18,8 +18,8 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 from vllm.v1.worker.worker_base import CompilationTimes, WorkerBase
 
-from layouts import Layer
-from workload import CONTEXT_SPANS, TOKEN_IDS
+from loadtest.real_engines.releases.layouts import Layer
+from loadtest.real_engines.releases.workload import CONTEXT_SPANS, TOKEN_IDS
 
 
 @dataclass(frozen=True)

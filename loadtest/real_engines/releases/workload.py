@@ -7,8 +7,8 @@ from itertools import groupby
 from random import Random
 from typing import Protocol
 
-from pairs import Features
-from recordings import Json
+from loadtest.real_engines.releases.pairs import Features
+from loadtest.real_engines.releases.recordings import Json
 
 TOKEN_IDS = range(10, 120)
 # No prompt with its reply is longer than so many spans.

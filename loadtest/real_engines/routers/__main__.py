@@ -10,14 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from subprocess import CalledProcessError
 
-sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "live"))
-
-from figures import table
-from fleet import Fleet, local_engines
-from install import REPOSITORY, Installation
-from own_vllm import installation_with_own_vllm
-from processes import Failure, start_all
-from tools import Tools
+from loadtest.harness.install import REPOSITORY, Installation
+from loadtest.harness.processes import Failure, start_all
+from loadtest.real_engines.routers.figures import table
+from loadtest.real_engines.routers.fleet import Fleet, local_engines
+from loadtest.real_engines.routers.own_vllm import installation_with_own_vllm
+from loadtest.real_engines.routers.tools import Tools
 
 ROUTERS = ["round-robin", "fixed", "smg:0.7", "vllm-router", "kvatlas", "kvatlas-no-events"]
 DEFAULT_WORKLOADS = ["multi-turn", "prefix-repetition", "agents"]
@@ -26,7 +24,7 @@ WORKLOADS = [*DEFAULT_WORKLOADS, "multi-turn-rotation"]
 
 def arguments() -> argparse.Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-    parser = argparse.ArgumentParser(prog="python3 loadtest/routers", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.real_engines.routers", description=__doc__)
 
     runs = parser.add_argument_group("what to run").add_argument
     routers_help = f"default: {' '.join(ROUTERS)}. The number after smg is its --cache-threshold"
@@ -109,7 +107,7 @@ def main() -> None:
     # The benchmarks need vLLM's packages. Without byte code, importing those takes minutes.
     if not installation.is_active:
         environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
-        os.execve(installation.python, [str(installation.python), *sys.argv], environment)
+        os.execve(installation.python, [str(installation.python), *sys.orig_argv[1:]], environment)
     sys.path.append(str(tools.packages))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
@@ -126,7 +124,7 @@ def main() -> None:
 
 
 def compare(args: argparse.Namespace, tools: Tools, fleet: Fleet) -> None:
-    from runs import Setup, result_of
+    from loadtest.real_engines.routers.runs import Setup, result_of
 
     folder = (args.results or tools.folder / "results" / time.strftime("%Y%m%d-%H%M%S")).resolve()
     print(f"The results and logs go to {folder}", flush=True)

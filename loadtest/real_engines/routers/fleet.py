@@ -4,11 +4,11 @@ import json
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from engines import FREE_PORTS, vllm
-from figures import Counters, cache_config
-from install import Installation
-from model import narrow_model
-from processes import Failure, Server, ask, call, wait_for
+from loadtest.harness.engines import FREE_PORTS, vllm
+from loadtest.harness.install import Installation
+from loadtest.harness.model import narrow_model
+from loadtest.harness.processes import Failure, Server, ask, call, wait_for
+from loadtest.real_engines.routers.figures import Counters, cache_config
 
 NARROW_MODEL = "narrow"
 FIRST_PORT = 8020

@@ -5,7 +5,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-from install import Installation
+from loadtest.harness.install import Installation
 
 
 def installation_with_own_vllm(folder: Path) -> Installation:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fleet import Fleet
-from processes import Failure, FreePorts, Server, ask, call, wait_for
-from relay import FIXED_ENGINES
-from tools import Tools
+from loadtest.harness.processes import Failure, FreePorts, Server, ask, call, wait_for
+from loadtest.real_engines.routers.fleet import Fleet
+from loadtest.real_engines.routers.relay import FIXED_ENGINES
+from loadtest.real_engines.routers.tools import Tools
 
 QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1", "OTEL_SDK_DISABLED": "true"}
 # KVAtlas adds the engines' counters to its report every few seconds.

@@ -6,13 +6,13 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from figures import Counters, Result, count_moves
-from fleet import Fleet
-from processes import Failure, FreePorts, Server, start_all
-from relay import Plan
-from routers import Router, Site, router, wait_until_ready
-from tools import Tools
-from workloads import WORKLOADS, Outcome
+from loadtest.harness.processes import Failure, FreePorts, Server, start_all
+from loadtest.real_engines.routers.figures import Counters, Result, count_moves
+from loadtest.real_engines.routers.fleet import Fleet
+from loadtest.real_engines.routers.relay import Plan
+from loadtest.real_engines.routers.routers import Router, Site, router, wait_until_ready
+from loadtest.real_engines.routers.tools import Tools
+from loadtest.real_engines.routers.workloads import WORKLOADS, Outcome
 
 # Routers load their tokenizers and subscribe to events in the background.
 SETTLE_SECONDS = 3

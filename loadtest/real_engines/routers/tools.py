@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from install import Installation
+from loadtest.harness.install import Installation
 
 ROUTERS = ["smg==1.13.0", "vllm-router==0.1.17"]
 # What the routers and the benchmarks import beyond vLLM's requirements.
@@ -71,7 +71,14 @@ class Tools:
             "VLLM_VERSION_OVERRIDE": SOURCE_VERSION,
         }
 
-        command = [self.installation.python, *download, "--requirement", requirements, "--dest", folder]
+        command: list[str | Path] = [
+            self.installation.python,
+            *download,
+            "--requirement",
+            requirements,
+            "--dest",
+            folder,
+        ]
         subprocess.run(command, env=os.environ | environment, check=True)
         return folder / f"vllm-{SOURCE_VERSION}.tar.gz"
 

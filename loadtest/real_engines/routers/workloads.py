@@ -29,9 +29,9 @@ from transformers import AutoTokenizer  # noqa: F401
 from vllm.benchmarks import serve
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from fleet import Fleet
-from processes import Failure
-from tools import Tools
+from loadtest.harness.processes import Failure
+from loadtest.real_engines.routers.fleet import Fleet
+from loadtest.real_engines.routers.tools import Tools
 
 CLIENTS_PER_ENGINE = 2
 # A conversation has about as many tokens of its own, beside the common prefix. So the active conversations just fit,

@@ -10,13 +10,13 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-import chart
-from deployment import Failure
-from fleet import Fleet
-from index_service import IndexService
-from on_call import ENGINE_KINDS, FAULTS, planned_changes
-from overload import MEASUREMENTS
-from scenarios import SCENARIOS
+from loadtest.suites.alerts import chart
+from loadtest.suites.alerts.deployment import Failure
+from loadtest.suites.alerts.fleet import Fleet
+from loadtest.suites.alerts.index_service import IndexService
+from loadtest.suites.alerts.on_call import ENGINE_KINDS, FAULTS, planned_changes
+from loadtest.suites.alerts.overload import MEASUREMENTS
+from loadtest.suites.alerts.scenarios import SCENARIOS
 
 IN_REAL_TIME = [*FAULTS, "planned-changes"]
 BUILD = chart.ROOT / "target/debug"
@@ -64,7 +64,7 @@ def run(name: str, arguments: argparse.Namespace, folder: Path) -> None:
 def parse_arguments() -> argparse.Namespace:
     usual = ["unit-tests", *SCENARIOS]
     further = [*MEASUREMENTS, *IN_REAL_TIME]
-    parser = argparse.ArgumentParser(prog="python3 loadtest/alerts", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.suites.alerts", description=__doc__)
     parser.add_argument("scenarios", nargs="*", help=f"default: {', '.join(usual)}; also: {', '.join(further)}")
     parser.add_argument("--kvatlas", type=Path, default=BUILD / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=BUILD / "loadtest-engine-sim", help="default: %(default)s")

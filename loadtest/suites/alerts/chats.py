@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPConnection, HTTPException
 
-from engine import MODEL
+from loadtest.suites.alerts.engine import MODEL
 
 # Long chats of rare words keep ten times a scorer's capacity within what Python can send.
 CHAT_BYTES = 100_000

@@ -5,7 +5,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from deployment import Failure
+from loadtest.suites.alerts.deployment import Failure
 
 PERIOD_MICROSECONDS = 10_000
 

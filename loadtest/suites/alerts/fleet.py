@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from http.client import HTTPException
 
-from chart import JOB, panel_queries, rule_file
-from deployment import WITHOUT_PROXY, Deployment, free_address
-from engine import MODEL, Engine
+from loadtest.suites.alerts.chart import JOB, panel_queries, rule_file
+from loadtest.suites.alerts.deployment import WITHOUT_PROXY, Deployment, free_address
+from loadtest.suites.alerts.engine import MODEL, Engine
 
 # Nearly every fault is also a finding, so this alert tells no scenario from another.
 IGNORED_ALERT = "KVAtlasFinding"

@@ -20,9 +20,9 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.error import HTTPError
 
-import chart
-from deployment import Deployment, Failure
-from events_service import EventsService
+from loadtest.suites.alerts import chart
+from loadtest.suites.alerts.deployment import Deployment, Failure
+from loadtest.suites.alerts.events_service import EventsService
 
 MODEL = "q"
 TOKENIZER = chart.ROOT / "testdata/vllm/model"

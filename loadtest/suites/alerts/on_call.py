@@ -5,8 +5,8 @@ import re
 import time
 from collections.abc import Callable, Iterator
 
-from deployment import Failure
-from index_service import EVALUATION_SECONDS, MODEL, Caller, IndexService
+from loadtest.suites.alerts.deployment import Failure
+from loadtest.suites.alerts.index_service import EVALUATION_SECONDS, MODEL, Caller, IndexService
 
 CRITICAL = 'ALERTS{severity="critical",alertstate="firing"}'
 

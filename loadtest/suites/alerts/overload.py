@@ -12,12 +12,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from chart import ROOT
-from chats import Chats
-from cpu_quota import confine
-from deployment import WITHOUT_PROXY, Failure, free_address
-from engine import MODEL, Engine, KeepAliveHandler
-from fleet import Fleet
+from loadtest.suites.alerts.chart import ROOT
+from loadtest.suites.alerts.chats import Chats
+from loadtest.suites.alerts.cpu_quota import confine
+from loadtest.suites.alerts.deployment import WITHOUT_PROXY, Failure, free_address
+from loadtest.suites.alerts.engine import MODEL, Engine, KeepAliveHandler
+from loadtest.suites.alerts.fleet import Fleet
 
 SCORER_CORES = 0.1
 MEASURED_SECONDS = 30

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from urllib.error import HTTPError
 
-from chart import panel_queries
-from deployment import Failure
-from engine import Behaviour
-from fleet import Fleet, Gateway
+from loadtest.suites.alerts.chart import panel_queries
+from loadtest.suites.alerts.deployment import Failure
+from loadtest.suites.alerts.engine import Behaviour
+from loadtest.suites.alerts.fleet import Fleet, Gateway
 
 
 def set_behaviour(gateway: Gateway, behaviour: Behaviour) -> None:

@@ -14,10 +14,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from go_failover import fail_over_in_go
-from guide import build_programs
-from name_server import NameServer
-from replicated import (
+from loadtest.suites.clients.go_failover import fail_over_in_go
+from loadtest.suites.clients.guide import build_programs
+from loadtest.suites.clients.name_server import NameServer
+from loadtest.suites.clients.replicated import (
     GATEWAYS,
     GRPC_PORT,
     MODEL,
@@ -134,7 +134,7 @@ def restart_roles(kvatlas: Path, simulator: Path, folder: Path, cleanup: ExitSta
 def refuse_calls() -> None:
     install_node_packages()
 
-    command = [sys.executable, str(Path(__file__).with_name("refusals.py"))]
+    command = [sys.executable, "-m", f"{__package__}.refusals"]
     if subprocess.run(command, env={**os.environ, "NODE_PATH": str(NODE_FOLDER / "node_modules")}).returncode:
         raise Failure("the part refusals has not passed")
 
@@ -144,7 +144,7 @@ def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
         raise Failure(f"{', '.join(missing)} must be on the path")
     build_programs(folder)
 
-    script = [sys.executable, str(Path(__file__).with_name("lost_scorer.py"))]
+    script = [sys.executable, "-m", f"{__package__}.lost_scorer"]
     if subprocess.run(["unshare", "--map-root-user", "--net", *script, kvatlas, simulator, folder]).returncode:
         raise Failure("the part lost-scorer has not passed")
 
@@ -152,7 +152,7 @@ def lose_scorer(kvatlas: Path, simulator: Path, folder: Path) -> None:
 def lose_cluster(kvatlas: Path, simulator: Path, folder: Path) -> None:
     path = f"{ROOT}/proto/python:{ROOT}/proto/python/examples"
     variables = {"KVATLAS": str(kvatlas), "KVATLAS_ENGINE_SIM": str(simulator), "PYTHONPATH": path}
-    command = [sys.executable, str(Path(__file__).with_name("fleet.py")), str(folder)]
+    command = [sys.executable, "-m", f"{__package__}.fleet", str(folder)]
     if subprocess.run(command, env={**os.environ, **variables}).returncode:
         raise Failure("the part fleet has not passed")
 
@@ -163,13 +163,8 @@ def new_folder(path: Path) -> Path:
 
 
 def main() -> int:
-    # The benchmark is a program of its own, because it runs in vLLM's environment.
-    if sys.argv[1:2] == ["speed"]:
-        os.execv(sys.executable, [sys.executable, str(Path(__file__).with_name("speed")), *sys.argv[2:]])
-
     built = ROOT / "target/debug"
-    epilog = "`python loadtest/clients speed --help` describes the benchmark of all interfaces."
-    parser = argparse.ArgumentParser(prog="python loadtest/clients", description=__doc__, epilog=epilog)
+    parser = argparse.ArgumentParser(prog="python -m loadtest.suites.clients", description=__doc__)
     parser.add_argument("--kvatlas", type=Path, default=built / "kvatlas", help="default: %(default)s")
     parser.add_argument("--simulator", type=Path, default=built / "loadtest-engine-sim", help="default: %(default)s")
     parser.add_argument("--only", choices=PARTS, help="default: all parts")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc
 
-PROTO = Path(__file__).resolve().parents[2] / "proto"
+PROTO = Path(__file__).resolve().parents[3] / "proto"
 OPTIONS = [("grpc.service_config", (PROTO / "service-config.json").read_text()), ("grpc.enable_http_proxy", 0)]
 DEADLINE_SECONDS = 5
 PAUSE_SECONDS = 0.05

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import kvatlas
 
-from guide import code_of
-from link import Link
-from replicated import ROOT, TOKENIZER, Failure, Process, ask, wait_until
+from loadtest.suites.clients.guide import code_of
+from loadtest.suites.clients.link import Link
+from loadtest.suites.clients.replicated import ROOT, TOKENIZER, Failure, Process, ask, wait_until
 
 GUIDE = ROOT / "docs/guides/integrations/global-scheduler.md"
 MODEL = "Qwen/Qwen3-32B"

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from guide import build_go, program
-from replicated import GRPC_PORT, SCORERS, Failure, Process, wait_until
-from secure import ACCESS_FLAGS, SecureDeployment
+from loadtest.suites.clients.guide import build_go, program
+from loadtest.suites.clients.replicated import GRPC_PORT, SCORERS, Failure, Process, wait_until
+from loadtest.suites.clients.secure import ACCESS_FLAGS, SecureDeployment
 
 CALLS = 5000
 

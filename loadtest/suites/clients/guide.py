@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from replicated import MODEL, ROOT
+from loadtest.suites.clients.replicated import MODEL, ROOT
 
 PAGES = {"go": ROOT / "docs/guides/integrations/index-service.md", "python": ROOT / "docs/reference/api/grpc.md"}
 GO_MODULE = ROOT / "proto/go"

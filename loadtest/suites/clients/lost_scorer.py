@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from replicated import SCORERS, Failure, Process, wait_until
-from secure import SecureDeployment
+from loadtest.suites.clients.replicated import SCORERS, Failure, Process, wait_until
+from loadtest.suites.clients.secure import SecureDeployment
 
 LOST = SCORERS[0]
 SECONDS_TO_LEAVE = 15
@@ -59,7 +59,7 @@ def cut_link() -> None:
 
 def run(kvatlas: str, simulator: Path, folder: Path, cleanup: ExitStack) -> None:
     if subprocess.check_output(["ip", "link", "show", "up"]):
-        raise Failure("this network is in use; run python loadtest/clients, which makes a new one")
+        raise Failure("this network is in use; run python -m loadtest.suites.clients, which makes a new one")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
     deployment = SecureDeployment(Path(kvatlas), folder, cleanup)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import grpc
 
-from replicated import Failure
+from loadtest.suites.clients.replicated import Failure
 
 CALLS = 2500
 

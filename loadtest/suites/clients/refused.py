@@ -4,7 +4,7 @@ import sys
 
 import grpc
 
-from client import DEADLINE_SECONDS, OPTIONS
+from loadtest.suites.clients.client import DEADLINE_SECONDS, OPTIONS
 
 score = grpc.insecure_channel(sys.argv[1], OPTIONS).unary_unary("/kvatlas.v1.Scorer/Score")
 for line in sys.stdin:

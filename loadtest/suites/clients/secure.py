@@ -10,8 +10,8 @@ from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from name_server import NameServer
-from replicated import (
+from loadtest.suites.clients.name_server import NameServer
+from loadtest.suites.clients.replicated import (
     ENGINE,
     GRPC_PORT,
     HTTP_PORT,

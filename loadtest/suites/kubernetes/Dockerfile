@@ -1,6 +1,6 @@
 # Simulated engines for this suite. From the repository's root:
 #
-#   docker build -f loadtest/cluster/Dockerfile -t REGISTRY/kvatlas-engine:1 .
+#   docker build -f loadtest/suites/kubernetes/Dockerfile -t REGISTRY/kvatlas-engine:1 .
 FROM docker.io/library/rust:1.100-trixie AS build
 WORKDIR /source
 COPY . .

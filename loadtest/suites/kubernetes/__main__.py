@@ -7,9 +7,9 @@ import time
 from fnmatch import fnmatch
 from pathlib import Path
 
-from cluster import Failure, Namespace, Skipped
-from release import REPOSITORY, Release, Version
-from scenarios import SCENARIOS
+from loadtest.suites.kubernetes.cluster import Failure, Namespace, Skipped
+from loadtest.suites.kubernetes.release import REPOSITORY, Release, Version
+from loadtest.suites.kubernetes.scenarios import SCENARIOS
 
 
 def image(text: str) -> str:
@@ -19,7 +19,7 @@ def image(text: str) -> str:
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python3 loadtest/cluster", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m loadtest.suites.kubernetes", description=__doc__)
     parser.add_argument("scenarios", nargs="*", default=["*"], help=f"names or patterns of: {', '.join(SCENARIOS)}")
     parser.add_argument("--image", type=image, required=True, help="of this checkout")
     parser.add_argument("--engine-image", required=True, help="with loadtest-engine-sim as its entry point")

@@ -12,13 +12,13 @@
 # The scaler is a loop here that reads the signal. With SCALER=hpa it is the example's hpa.yaml, which
 # needs prometheus-adapter with the example's rule, and a Prometheus that scrapes the gateways' pods.
 #
-# Needs helm, kubectl, curl and jq. loadtest/cluster/Dockerfile builds the engines' image.
+# Needs helm, kubectl, curl and jq. loadtest/suites/kubernetes/Dockerfile builds the engines' image.
 set -euo pipefail
 (($# >= 2)) || { echo "usage: $0 IMAGE ENGINE_IMAGE [schemas|cost|signal]..." >&2; exit 2; }
 image="$1" engine_image="$2" steps=("${@:3}")
 ((${#steps[@]})) || steps=(schemas cost signal)
 
-cd "$(dirname "${BASH_SOURCE[0]}")/../../deploy/chart"
+cd "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/chart"
 readonly model=Qwen/Qwen3-32B engines=vllm-qwen3-32b space="kvatlas-test-$RANDOM"
 readonly cost_annotation=controller.kubernetes.io/pod-deletion-cost
 # An engine's cache holds about four of the users' conversations.

@@ -4,8 +4,8 @@ import base64
 import json
 import secrets
 
-from cluster import Namespace, require, step, wait_for
-from release import Release, Version
+from loadtest.suites.kubernetes.cluster import Namespace, require, step, wait_for
+from loadtest.suites.kubernetes.release import Release, Version
 
 INDEX = "frontEnd=none"
 EXPOSED = f"{INDEX},service.type=NodePort"

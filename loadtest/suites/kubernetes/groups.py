@@ -3,9 +3,9 @@
 import time
 from typing import Any
 
-from cluster import Failure, Skipped, has_crd, require, step, wait_for
-from load import load
-from release import ENGINES, LISTENING, REPOSITORY, Release
+from loadtest.suites.kubernetes.cluster import Failure, Skipped, has_crd, require, step, wait_for
+from loadtest.suites.kubernetes.load import load
+from loadtest.suites.kubernetes.release import ENGINES, LISTENING, REPOSITORY, Release
 
 SETS = "leaderworkersets.leaderworkerset.x-k8s.io"
 LABEL = "leaderworkerset.sigs.k8s.io"

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from cluster import Failure, Namespace, require, wait_for
-from release import ENGINES, MODEL
+from loadtest.suites.kubernetes.cluster import Failure, Namespace, require, wait_for
+from loadtest.suites.kubernetes.release import ENGINES, MODEL
 
 CONVERSATIONS = 6
 TURNS = 16

@@ -3,8 +3,8 @@
 import json
 from typing import Any
 
-from cluster import Failure, Namespace, Skipped, has_crd, wait_for
-from release import LISTENING, MODEL, REPOSITORY, REQUESTS, TOKENIZER, Release
+from loadtest.suites.kubernetes.cluster import Failure, Namespace, Skipped, has_crd, wait_for
+from loadtest.suites.kubernetes.release import LISTENING, MODEL, REPOSITORY, REQUESTS, TOKENIZER, Release
 
 POOLS = "inferencepools.inference.networking.k8s.io"
 POLICIES = "inferencetrafficpolicies.inferenceextension.alibabacloud.com"

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cluster import PATIENCE, Failure, Namespace, require, wait_for
+from loadtest.suites.kubernetes.cluster import PATIENCE, Failure, Namespace, require, wait_for
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+REPOSITORY = Path(__file__).resolve().parents[3]
 TOKENIZER = REPOSITORY / "testdata/vllm/model"
 MODEL = "Qwen3-32B"
 ENGINES = "app=vllm-qwen3-32b"

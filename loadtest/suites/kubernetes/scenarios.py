@@ -4,12 +4,12 @@ import json
 from collections.abc import Callable
 from functools import partial
 
-from cluster import Skipped, require, step, wait_for
-from credentials import change_clients, keep_credentials
-from groups import multi_node, multi_node_examples
-from load import Load, load
-from manifests import manifests_in_any_order, providers
-from release import LISTENING, Release, Version, publishing_to
+from loadtest.suites.kubernetes.cluster import Skipped, require, step, wait_for
+from loadtest.suites.kubernetes.credentials import change_clients, keep_credentials
+from loadtest.suites.kubernetes.groups import multi_node, multi_node_examples
+from loadtest.suites.kubernetes.load import Load, load
+from loadtest.suites.kubernetes.manifests import manifests_in_any_order, providers
+from loadtest.suites.kubernetes.release import LISTENING, Release, Version, publishing_to
 
 REPLICATED = "size=replicated"
 VOLUME = "small.persistence.enabled=true"

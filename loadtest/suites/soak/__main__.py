@@ -19,12 +19,12 @@ from collections import Counter, deque
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from deployment import GATEWAYS, HOSTS, Deployment
-from install import REPOSITORY
-from light_engine import BLOCK_TOKENS, MODEL, LightEngine, http_message, read_http
-from processes import TLS, Failure, Server, call, start_all
-from redis_sentinel import RedisServer, redis_servers, redis_settings
-from resources import Resources
+from loadtest.harness.deployment import GATEWAYS, HOSTS, Deployment
+from loadtest.harness.install import REPOSITORY
+from loadtest.harness.light_engine import BLOCK_TOKENS, MODEL, LightEngine, http_message, read_http
+from loadtest.harness.processes import TLS, Failure, Server, call, start_all
+from loadtest.harness.resources import Resources
+from loadtest.suites.soak.redis_sentinel import RedisServer, redis_servers, redis_settings
 
 # These engines stay for the whole run, and so meet ever more adapters.
 PERMANENT_ENGINES = 4
@@ -40,6 +40,9 @@ TURNS = 5
 # Each turn of a conversation adds so many tokens to its prompt.
 TURN_TOKENS = 16 * BLOCK_TOKENS
 SYSTEM_PROMPT = list(range(BLOCK_TOKENS))
+
+# The bounded tables of scorers and gateways double for the last time within so many requests.
+FILLING_REQUESTS = 310_000
 
 # A killed leader starts again after this time.
 DOWN_SECONDS = 15
@@ -61,7 +64,11 @@ SETTINGS = {
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser = argparse.ArgumentParser(
+        prog="python3 -m loadtest.suites.soak",
+        description=__doc__,
+        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    )
     parser.add_argument("--kvatlas", type=Path, default=REPOSITORY / "target/release/kvatlas", help="the program")
     parser.add_argument("--store", choices=["raft", "redis"], default="raft", help="Redis has three Sentinels")
     parser.add_argument("--minutes", type=float, default=90, help="the run's length")
@@ -140,7 +147,10 @@ class Soak:
         print(f"Ingestors got events of {self._heard} of {self._started} engines")
         print(f"The index had up to {self._most_entries:,.0f} entries")
 
-        violations = self._resources.growth()
+        filling = FILLING_REQUESTS / requests
+        if filling > 0.75:
+            print(f"Memory is not judged, because {FILLING_REQUESTS:,} requests must pass before the last quarter")
+        violations = self._resources.growth(filling)
         if failed_requests or failed_calls or fallbacks:
             violations.append("requests or calls of scorers failed")
         if exact < EXACT_SHARE_MIN * (requests - min(new_adapters, requests / TURNS)):
@@ -295,7 +305,7 @@ def main() -> None:
     _, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
 
-    folder = Path(tempfile.mkdtemp(prefix="kvatlas-lifetime-"))
+    folder = Path(tempfile.mkdtemp(prefix="kvatlas-soak-"))
     try:
         violations = asyncio.run(Soak(args, folder).run())
     except (Failure, OSError, asyncio.IncompleteReadError) as failure:

@@ -3,8 +3,8 @@
 import subprocess
 from pathlib import Path
 
-from deployment import HOSTS
-from processes import Server
+from loadtest.harness.deployment import HOSTS
+from loadtest.harness.processes import Server
 
 REDIS_PORT = 6379
 SENTINEL_PORT = 26379

@@ -1,4 +1,4 @@
-"""Picks, against `kvatlas` and simulated engines. `loadtest/engines/tests/suite/python_client.rs` runs it."""
+"""Picks, against `kvatlas` and simulated engines. `loadtest/support/engines/tests/suite/python_client.rs` runs it."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Prefixes that move between simulated engines. `loadtest/engines/tests/suite/python_client.rs` runs it."""
+"""Prefixes that move between simulated engines. `loadtest/support/engines/tests/suite/python_client.rs` runs it."""
 
 import json
 import signal

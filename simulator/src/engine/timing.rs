@@ -27,7 +27,7 @@ impl StepCostModel {
     /// Fits the published figures of one engine: a prompt of 10,000 tokens has its
     /// first token after 4.3 s when nothing of it is cached, after 0.6 s when all
     /// of it is. The published fleet is faster than that and has a calibration of its
-    /// own (`loadtest/bench/src/fleet/engines/models.rs`).
+    /// own (`loadtest/benchmarks/bench/src/fleet/engines/models.rs`).
     ///
     /// - `request`, `request_per_token`: what the 0.6 s leave when nothing but 16
     ///   tokens is computed.

@@ -1,4 +1,4 @@
-//! The CPU, `p2p` and `fs` tiers against two real vLLMs: `loadtest/live/record_tiers.py`.
+//! The CPU, `p2p` and `fs` tiers against two real vLLMs: `loadtest/real_engines/predictions/record_tiers.py`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

@@ -1,7 +1,6 @@
 //! Where a listener binds.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;

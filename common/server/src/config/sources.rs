@@ -11,10 +11,9 @@ use super::key_path::KeyPath;
 use super::missing_values::joined_entries;
 use super::outline::Outline;
 use super::read::read_all;
-use super::relative_paths;
 use super::text::{from_home, read_text};
 use super::validation::{Origin, ValidationErrors};
-use super::yaml;
+use super::{relative_paths, yaml};
 
 /// The largest configuration file that is read, in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;

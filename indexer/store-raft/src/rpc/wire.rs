@@ -246,10 +246,10 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::LeaderId;
     use openraft::vote::RaftLeaderId;
 
     use super::*;
+    use crate::types::LeaderId;
 
     fn log_id(index: u64) -> LogId {
         LogId::new(LeaderId::new(3, 1), index)

@@ -8,7 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
+const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs");
 
 pub(crate) struct ChatTextGenerator {
     paragraphs: Vec<String>,

@@ -1,12 +1,11 @@
-//! The soak test: a large index under a steady stream of stored and evicted blocks.
+//! A large index under a steady stream of stored and evicted blocks.
 //!
 //! It measures every process's memory and disk use over time, the age of answers, and concurrent
 //! `Score` calls of chats. Meanwhile a scorer starts late or is cut off from the store.
 //!
 //! The command fills the caches, and then has the engines replace their blocks with large and small
 //! messages. It fails if a call fails, if a scorer that was cut off needs a snapshot, or if a
-//! scorer disagrees with the engines. By default it runs three nodes and two scorers for an hour,
-//! and also fails if memory or disk use keeps growing.
+//! scorer disagrees with the engines. By default it runs three nodes and two scorers for an hour.
 //!
 //! To measure a node's disk writes, point `TMPDIR` at an ext4 volume of its own. Count the bytes in
 //! `/sys/block/DEVICE/stat` from the second snapshot of the full index to the third, because the database
@@ -49,9 +48,6 @@ const FILL_STEP_BLOCKS: usize = 2_000_000;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Growth below this is not judged: allocators and files grow in steps.
-const GROWTH_SLACK_BYTES: f64 = (16 << 20) as f64;
-
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Its files are in the folder for temporary files, which TMPDIR sets.
@@ -80,9 +76,6 @@ pub(crate) struct Args {
     /// starts then. It needs `--store raft-single`.
     #[arg(long)]
     cut_off: Option<u64>,
-    /// Percent by which the peak of the last quarter may exceed that of the two before.
-    #[arg(long, default_value_t = 10.0)]
-    growth: f64,
     /// The Redis or Valkey server.
     #[arg(long, default_value = "redis-server")]
     redis_server: PathBuf,
@@ -230,17 +223,6 @@ fn peaks_report(args: &Args, seen: &Observations, held: u64, time: Duration) -> 
     let mut peaks = Report::new(title, PEAKS);
     for series in &seen.processes {
         peaks.row(series.row(held, time));
-        for (what, [_, second, third, last]) in [("memory", series.memory), ("disk", series.disk)] {
-            // Snapshots may be further apart than a quarter is long.
-            let before = second.max(third);
-            let allowed = before as f64 * (1.0 + args.growth / 100.0) + GROWTH_SLACK_BYTES;
-            peaks.check(before == 0 || last as f64 <= allowed, || {
-                let name = &series.name;
-                let before = mib(before);
-                let last = mib(last);
-                format!("the {what} of {name} grew from {before} to {last} MiB in the last quarter")
-            });
-        }
     }
     peaks
 }

@@ -19,12 +19,11 @@ mod tests;
 mod traffic;
 
 use anyhow::Result;
+pub(crate) use traffic::formats::BLOCK_TOKENS;
+pub(crate) use traffic::trace::Trace;
 
 use self::studies::{clusters, drawn, families, own_trace, published, scaling, steady, traces};
 use crate::Report;
-
-pub(crate) use traffic::formats::BLOCK_TOKENS;
-pub(crate) use traffic::trace::Trace;
 
 /// Without a command or a trace, the benchmark that llm-d has published is replayed.
 #[derive(Debug, clap::Args)]

@@ -6,12 +6,12 @@
 
 mod baseline;
 mod chat_texts;
+mod churn;
 mod compare;
 mod fleet;
 pub mod gateway;
 mod learning;
 mod measure;
-mod page;
 mod prompt_templates;
 mod publishers;
 mod quantiles;
@@ -19,7 +19,6 @@ mod report;
 mod restart;
 mod savings;
 mod score;
-mod soak;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -31,9 +30,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
 use loadtest_testbed::until_interrupted;
-use tokio::runtime::Runtime;
-
 pub use report::Report;
+use tokio::runtime::Runtime;
 
 /// As in the released binary.
 #[global_allocator]
@@ -66,7 +64,7 @@ enum Benchmark {
     /// Engines' events through each store into a scorer: rate, delay, cold start.
     Store(store::Args),
     /// Steady churn of a large index: memory and disk over time, and a scorer that starts late.
-    Soak(soak::Args),
+    Churn(churn::Args),
     /// Time and memory of a store's and a scorer's restart, just after a snapshot and with the longest log.
     Restart(restart::Args),
     /// Score over the wire, alone, while events are applied, and with TLS.
@@ -77,8 +75,6 @@ enum Benchmark {
     ScoreOverload(score::overload::Args),
     /// The endpoint picker behind a real Envoy: what it costs, and what must hold.
     Gateway(gateway::command::Args),
-    /// The page for operators in Chromium: how soon it is shown, and what it costs.
-    Page(page::Args),
     /// The causes of misses, and the hit rates with more cache, beside the truth.
     Savings(savings::Args),
     /// Warm engines that lose events: predictions, listed blocks, and hits beside a fleet without events.
@@ -129,13 +125,12 @@ fn reports(args: &Args) -> Result<Vec<Report>> {
 async fn run_on_all_cores(benchmark: &Benchmark, kvatlas: Option<&Path>) -> Result<Vec<Report>> {
     match benchmark {
         Benchmark::Store(args) => store::run(args, &binary(kvatlas)?).await,
-        Benchmark::Soak(args) => Box::pin(soak::run(args, &binary(kvatlas)?)).await,
+        Benchmark::Churn(args) => Box::pin(churn::run(args, &binary(kvatlas)?)).await,
         Benchmark::Restart(args) => Box::pin(restart::run(args, &binary(kvatlas)?)).await,
         Benchmark::Score(args) => Box::pin(score::run(args, &binary(kvatlas)?)).await,
         Benchmark::ScoreRate(args) => Box::pin(score::rate::run(args, &binary(kvatlas)?)).await,
         Benchmark::Savings(args) => Box::pin(savings::run(args, &binary(kvatlas)?)).await,
         Benchmark::Learning(args) => Box::pin(learning::run(args, &binary(kvatlas)?)).await,
-        Benchmark::Page(args) => page::run(args, &binary(kvatlas)?).await,
         Benchmark::Gateway(args) => gateway::command::run(args, kvatlas).await,
         Benchmark::Baseline => baseline::serve().await.map(|()| Vec::new()),
         Benchmark::Fleet(_)

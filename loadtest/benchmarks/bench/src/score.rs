@@ -24,7 +24,9 @@ use anyhow::{Context as _, Result, anyhow};
 use loadtest_testbed::{Port, Server, Testbed};
 
 use self::callers::{Api, Callers};
+pub(crate) use self::client::{Requests, ScoreGrpcConnection, matched_tokens, tokens};
 use self::client::{dense, queries, verify};
+pub(crate) use self::prompts::{ContextPlacement, TestPrompt};
 use crate::Report;
 use crate::baseline::BaselineServer;
 use crate::measure::{NamedSubject, measure, parse_seconds};
@@ -32,9 +34,6 @@ use crate::publishers::PublisherFleet;
 use crate::quantiles::Quantiles;
 use crate::store::{Deployment, StoreUnderTest};
 use crate::usage::machine;
-
-pub(crate) use self::client::{Requests, ScoreGrpcConnection, matched_tokens, tokens};
-pub(crate) use self::prompts::{ContextPlacement, TestPrompt};
 
 /// The pause after a round, in which the index applies what was sent.
 const DRAIN: Duration = Duration::from_secs(1);

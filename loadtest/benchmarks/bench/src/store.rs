@@ -15,14 +15,13 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest_testbed::Testbed;
 use tokio::task::JoinSet;
 
+pub(crate) use self::deployment::{Deployment, StoreUnderTest};
+pub(crate) use self::scorer::ScorerProbeClient;
 use crate::Report;
 use crate::publishers::{MessageMix, PublisherFleet, now_micros};
 use crate::quantiles::Quantiles;
 use crate::report::name_of;
 use crate::usage::{ProcessResourceUsage, machine};
-
-pub(crate) use self::deployment::{Deployment, StoreUnderTest};
-pub(crate) use self::scorer::ScorerProbeClient;
 
 /// Prompts that each engine's cache holds: 8,192 blocks.
 const PROMPTS_HELD: usize = 128;

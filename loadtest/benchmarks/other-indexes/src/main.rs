@@ -13,9 +13,8 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
-
 use measure::measure;
-use structures::{KvIndexAdapter, DynamoRadixAdapter, KvatlasIndex, SmgRadix};
+use structures::{DynamoRadixAdapter, KvIndexAdapter, KvatlasIndex, SmgRadix};
 use workload::{Scenario, generate};
 
 /// Compares prefix indexes: lookup times, apply rates, memory, exactness.
@@ -81,9 +80,11 @@ fn child(structure: IndexImplementation, scenario: &Scenario) -> Result<ExitCode
         IndexImplementation::SmgRadix => measure::<SmgRadix>(&trace),
     };
     println!("| {structure:?} | {figures} |");
-    Ok(if structure == IndexImplementation::Kvatlas && !figures.is_exact() {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(
+        if structure == IndexImplementation::Kvatlas && !figures.is_exact() {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        },
+    )
 }

@@ -1,9 +1,8 @@
 //! Measures the speed and memory of one index implementation on one trace, in this process.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use crate::allocator::live_bytes;
 use crate::structures::BenchmarkedIndex;
@@ -129,7 +128,11 @@ fn cpu_time() -> Duration {
 }
 
 /// Median and p99 of lookups, one after the other, while this holds of their number.
-fn lookups<S: BenchmarkedIndex>(subject: &S, trace: &Trace, more: impl Fn(usize) -> bool) -> [f64; 2] {
+fn lookups<S: BenchmarkedIndex>(
+    subject: &S,
+    trace: &Trace,
+    more: impl Fn(usize) -> bool,
+) -> [f64; 2] {
     let mut reader = S::Reader::default();
     let mut times = Vec::new();
     for question in trace.questions.iter().cycle() {
@@ -176,7 +179,7 @@ fn beside<S: BenchmarkedIndex>(subject: &mut S, trace: &Trace) -> [f64; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::structures::{KvIndexAdapter, DynamoRadixAdapter, KvatlasIndex};
+    use crate::structures::{DynamoRadixAdapter, KvIndexAdapter, KvatlasIndex};
     use crate::workload::{Scenario, generate};
 
     #[test]

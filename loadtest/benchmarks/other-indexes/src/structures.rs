@@ -15,7 +15,7 @@ use proto_model::{BlockKey, Delta, Endpoint, Holder, Medium, Publisher, Rank, So
 use radix_tree::{Config, HolderId, Overlap, OverlapScratch, RadixTree};
 use scorer_index::{IndexLimits, PrefixIndex, Scratch};
 
-use crate::trace::{BlockEventKind, Block, Event, Trace};
+use crate::trace::{Block, BlockEventKind, Event, Trace};
 
 /// `convert` and `ask` prepare what the structure takes, outside the measured time; `apply`
 /// and `look` are measured.
@@ -249,11 +249,13 @@ impl BenchmarkedIndex for DynamoRadixAdapter {
             mm_extra_info: None,
         };
         let data = match event.act {
-            BlockEventKind::Stored { part, from, to } => KvCacheEventData::Stored(KvCacheStoreData {
-                parent_hash: trace.before(part, from).map(ExternalSequenceBlockHash),
-                start_position: None,
-                blocks: trace.blocks(part, from, to).iter().map(stored).collect(),
-            }),
+            BlockEventKind::Stored { part, from, to } => {
+                KvCacheEventData::Stored(KvCacheStoreData {
+                    parent_hash: trace.before(part, from).map(ExternalSequenceBlockHash),
+                    start_position: None,
+                    blocks: trace.blocks(part, from, to).iter().map(stored).collect(),
+                })
+            }
             BlockEventKind::Removed { part, from, to } => {
                 let blocks = trace.blocks(part, from, to).iter().rev();
                 let hash = |block: &Block| ExternalSequenceBlockHash(block.chained);

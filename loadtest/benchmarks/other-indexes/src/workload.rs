@@ -10,7 +10,7 @@ use dynamo_kv_router::protocols::{LocalBlockHash, compute_next_seq_hash};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::trace::{BlockEventKind, Block, Event, ContextOrUserBlocks, LookupCase, Trace};
+use crate::trace::{Block, BlockEventKind, ContextOrUserBlocks, Event, LookupCase, Trace};
 
 /// Share of requests that come from somebody new.
 const NEW_USERS: f64 = 0.3;

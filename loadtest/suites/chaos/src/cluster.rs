@@ -27,7 +27,7 @@ use crate::{Backend, Settings, chains};
 
 const SCORERS: usize = 2;
 
-const TOKENIZER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
+const TOKENIZER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testdata/vllm/model");
 
 /// How long a draining scorer goes on answering, so that callers can move to the other one.
 const DRAIN_DELAY: &str = "600ms";

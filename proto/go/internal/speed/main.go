@@ -1,4 +1,4 @@
-// Speed has the Go parts of the benchmark `python3 loadtest/clients speed`.
+// Speed has the Go parts of the benchmark `python3 -m loadtest.benchmarks.interfaces`.
 //
 //	speed engines MODEL ADDRESS...   idle engines, which answer every request at once
 //	speed empty HTTP GRPC            a server that reads requests and does no work

@@ -213,6 +213,10 @@ fn crates_are_listed_named_by_folder_and_inherit_lints_and_versions() {
         // Users install the program by its own name.
         let expected = match package.folder.as_str() {
             "services/kvatlas" => "kvatlas".to_owned(),
+            // Commands do not name the group.
+            folder if folder.starts_with("loadtest/") => {
+                format!("loadtest-{}", folder.rsplit('/').next().unwrap())
+            }
             folder => folder.replace('/', "-"),
         };
         if package.name != expected {

@@ -18,10 +18,9 @@ use proto_api::v1::{StatsRequest, StatsResponse};
 use serde_json::json;
 
 use self::deltas::DeltaGenerator;
+pub(super) use self::deltas::PromptShape;
 use self::store::ScriptedStore;
 use crate::measure::BenchmarkSubject;
-
-pub(super) use self::deltas::PromptShape;
 
 /// A slice is long enough that the scorer's answer to `Stats` is a small part of it.
 const SLICE_BLOCK_EVENTS: u64 = 400_000;

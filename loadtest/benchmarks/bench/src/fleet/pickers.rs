@@ -26,14 +26,13 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::pool::Pool;
-use self::request::{DecidedRequest, InFlightRequestObservers};
-use self::scorer::{QueuedScorerCall, SimulatedScorer};
-
 pub(super) use self::pool::MODEL;
+use self::pool::Pool;
 pub(super) use self::relay::RelayOptions;
 pub(super) use self::request::{BYTES_PER_TOKEN, Decision, Destination, SimulatedRequest, text_of};
+use self::request::{DecidedRequest, InFlightRequestObservers};
 pub(super) use self::scorer::{CachedPrefixBlocks, Index, PrefixLookupResult, Query};
+use self::scorer::{QueuedScorerCall, SimulatedScorer};
 
 /// Each pair of pickers has a relay of its own.
 pub(super) const PICKERS_MAX: usize = 64;

@@ -9,9 +9,9 @@ use loadtest_testbed::{Log, Server, Testbed, eventually, free_ports, loopback};
 use crate::gateway::programs::wait_for_ok;
 use crate::gateway::{Client, GatewaySetup, Programs, get};
 
-const GATEWAY: &str = include_str!("../../../../testdata/envoy/gateway.yaml");
-const ORIGINAL_DST: &str = include_str!("../../../../testdata/envoy/pool-original-dst.yaml");
-const OVERRIDE_HOST: &str = include_str!("../../../../testdata/envoy/pool-override-host.yaml");
+const GATEWAY: &str = include_str!("../../../../../testdata/envoy/gateway.yaml");
+const ORIGINAL_DST: &str = include_str!("../../../../../testdata/envoy/pool-original-dst.yaml");
+const OVERRIDE_HOST: &str = include_str!("../../../../../testdata/envoy/pool-override-host.yaml");
 
 /// The setting of a picker that Envoy asks without TLS.
 pub(crate) const PLAIN_PICKER: &str = "epp.serve.tls=false";

@@ -14,7 +14,7 @@ use crate::gateway::Programs;
 
 /// The tokenizer and chat template of this project's test model.
 pub(crate) const TOKENIZER: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/vllm/model");
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testdata/vllm/model");
 
 /// Starts ingestor, store and scorer in one process.
 pub async fn start_index(programs: &Programs, model: &str) -> Result<Server> {

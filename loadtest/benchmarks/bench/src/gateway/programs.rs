@@ -37,7 +37,7 @@ impl Programs {
 
 fn find_envoy() -> Result<PathBuf> {
     let program = std::env::current_exe()?;
-    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target");
+    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target");
     let folders = program.ancestors().chain([built.as_path()]);
     let search = std::env::var_os("PATH").unwrap_or_default();
     let on_path = std::env::split_paths(&search).map(|folder| folder.join("envoy"));

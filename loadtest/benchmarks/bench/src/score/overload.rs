@@ -1,7 +1,7 @@
 //! Measures how many calls an overloaded scorer answers within their deadline, as the offered load
 //! rises.
 //!
-//! `loadtest/bench/README.md#score-under-overload` has the figures.
+//! `loadtest/benchmarks/bench/README.md#score-under-overload` has the figures.
 //!
 //! - **The server** has a CPU limit of 0.2 cores with a period of 10 ms, so that one thread can
 //!   overload it. That needs cgroups (`loadtest/README.md#shortages`), unlike `--one-core`.

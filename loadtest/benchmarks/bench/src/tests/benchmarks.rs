@@ -48,7 +48,7 @@ fn events_reach_a_scorer_through_tls_and_tokens() {
 #[test]
 fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
     // The history is still filling in so short a run.
-    let arguments = "soak --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 --growth 1000 \
+    let arguments = "churn --minutes 0.08 --memberships 20000 --engines 4 --rate 5000 \
                      --chats 8 --chat-bytes 2000";
     let tables = tables(arguments);
     let peaks = &tables[0]["rows"];
@@ -71,9 +71,9 @@ fn a_scorer_that_starts_during_churn_ends_with_what_the_engines_hold() {
 }
 
 #[test]
-fn soak_with_a_cut_off_scorer_ends_with_what_the_engines_hold() {
-    let arguments = "soak --store raft-single --cut-off 1 --minutes 0.04 --memberships 20000 \
-                     --engines 5 --engines-per-connection 2 --rate 5000 --growth 1000";
+fn churn_with_a_cut_off_scorer_ends_with_what_the_engines_hold() {
+    let arguments = "churn --store raft-single --cut-off 1 --minutes 0.04 --memberships 20000 \
+                     --engines 5 --engines-per-connection 2 --rate 5000";
 
     let tables = tables(arguments);
 

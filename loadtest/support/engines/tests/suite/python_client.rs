@@ -5,7 +5,7 @@ use std::process::Command;
 use loadtest_testbed::kvatlas_for_tests;
 
 const ENGINE_SIM: &str = env!("CARGO_BIN_EXE_loadtest-engine-sim");
-const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/python");
+const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../proto/python");
 
 #[test]
 fn python_client_passes_its_pick_tests() {

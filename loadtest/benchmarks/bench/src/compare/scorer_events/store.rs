@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::publishers::now_micros;
 use anyhow::{Context as _, Result};
 use loadtest_testbed::{LIMIT, loopback};
 use proto_api::v1::store_server::{Store, StoreServer};
@@ -19,6 +18,8 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
+
+use crate::publishers::now_micros;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const QUEUED_REVISIONS: usize = 16;

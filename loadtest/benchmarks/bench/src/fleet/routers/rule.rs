@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn guide_rule_matches_golden_file() {
-        let golden = include_str!("../../../../../proto/golden/rule.json");
+        let golden = include_str!("../../../../../../proto/golden/rule.json");
         for case in serde_json::from_str::<Vec<GoldenCase>>(golden).unwrap() {
             let mut rule = GuideRule::new(case.open_requests.len(), 0);
             for (engine, counts) in rule.engines.iter_mut().enumerate() {

@@ -8,13 +8,12 @@ use http::Request;
 use loadtest_testbed::{Role, Server, Testbed, free_port, loopback};
 use serde_json::{Value, json};
 
+pub(crate) use crate::gateway::with_header;
 use crate::gateway::{
     Body, CompleteResponse, EchoEngine, EnvoyClusterKind, EnvoyWithPicker, GatewaySetup, Manifests,
     PickingMode, Programs, RequestAtEngine, post,
 };
 use crate::tests::KVATLAS;
-
-pub(crate) use crate::gateway::with_header;
 
 pub(crate) const CHAT: &str = "/v1/chat/completions";
 

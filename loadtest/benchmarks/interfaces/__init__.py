@@ -1,0 +1,1 @@
+"""The CPU time and latency of every interface."""

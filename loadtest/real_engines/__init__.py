@@ -1,0 +1,1 @@
+"""Suites that run vLLM or SGLang on CPUs."""

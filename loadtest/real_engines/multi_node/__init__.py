@@ -1,0 +1,1 @@
+"""Engines whose ranks are on two nodes."""

@@ -1,0 +1,1 @@
+"""The tokens that engines compute, for each way of calling KVAtlas."""

@@ -1,0 +1,1 @@
+"""Predictions and the manual's recipes, against running engines."""

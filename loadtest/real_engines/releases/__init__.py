@@ -1,0 +1,1 @@
+"""Checks of an engine's new release."""

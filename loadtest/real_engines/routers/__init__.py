@@ -1,0 +1,1 @@
+"""KVAtlas beside other routers."""

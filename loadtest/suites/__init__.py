@@ -1,0 +1,1 @@
+"""Suites that need no real engine."""
