@@ -22,7 +22,6 @@ const (
 	Routes_Report_FullMethodName         = "/kvatlas.v1.Routes/Report"
 	Routes_Record_FullMethodName         = "/kvatlas.v1.Routes/Record"
 	Routes_RemoveEndpoint_FullMethodName = "/kvatlas.v1.Routes/RemoveEndpoint"
-	Routes_ShareReadings_FullMethodName  = "/kvatlas.v1.Routes/ShareReadings"
 )
 
 // RoutesClient is the client API for Routes service.
@@ -49,12 +48,6 @@ type RoutesClient interface {
 	Record(ctx context.Context, in *RecordRouteRequest, opts ...grpc.CallOption) (*RecordRouteResponse, error)
 	// Removes an endpoint that has left permanently, with all its blocks.
 	RemoveEndpoint(ctx context.Context, in *RemoveEndpointRequest, opts ...grpc.CallOption) (*RemoveEndpointResponse, error)
-	// Internal: only KVAtlas's own pickers call this.
-	//
-	// Passes a picker's readings of engines' load on to the other pickers of its group, so
-	// that each engine is read once. The scorer keeps them in memory for 2 s. It serves
-	// deployments in which some pickers or scorers lack LiveView.
-	ShareReadings(ctx context.Context, in *ShareReadingsRequest, opts ...grpc.CallOption) (*ShareReadingsResponse, error)
 }
 
 type routesClient struct {
@@ -95,16 +88,6 @@ func (c *routesClient) RemoveEndpoint(ctx context.Context, in *RemoveEndpointReq
 	return out, nil
 }
 
-func (c *routesClient) ShareReadings(ctx context.Context, in *ShareReadingsRequest, opts ...grpc.CallOption) (*ShareReadingsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ShareReadingsResponse)
-	err := c.cc.Invoke(ctx, Routes_ShareReadings_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // RoutesServer is the server API for Routes service.
 // All implementations must embed UnimplementedRoutesServer
 // for forward compatibility
@@ -129,12 +112,6 @@ type RoutesServer interface {
 	Record(context.Context, *RecordRouteRequest) (*RecordRouteResponse, error)
 	// Removes an endpoint that has left permanently, with all its blocks.
 	RemoveEndpoint(context.Context, *RemoveEndpointRequest) (*RemoveEndpointResponse, error)
-	// Internal: only KVAtlas's own pickers call this.
-	//
-	// Passes a picker's readings of engines' load on to the other pickers of its group, so
-	// that each engine is read once. The scorer keeps them in memory for 2 s. It serves
-	// deployments in which some pickers or scorers lack LiveView.
-	ShareReadings(context.Context, *ShareReadingsRequest) (*ShareReadingsResponse, error)
 	mustEmbedUnimplementedRoutesServer()
 }
 
@@ -150,9 +127,6 @@ func (UnimplementedRoutesServer) Record(context.Context, *RecordRouteRequest) (*
 }
 func (UnimplementedRoutesServer) RemoveEndpoint(context.Context, *RemoveEndpointRequest) (*RemoveEndpointResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method RemoveEndpoint not implemented")
-}
-func (UnimplementedRoutesServer) ShareReadings(context.Context, *ShareReadingsRequest) (*ShareReadingsResponse, error) {
-	return nil, status.Errorf(codes.Unimplemented, "method ShareReadings not implemented")
 }
 func (UnimplementedRoutesServer) mustEmbedUnimplementedRoutesServer() {}
 
@@ -221,24 +195,6 @@ func _Routes_RemoveEndpoint_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Routes_ShareReadings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ShareReadingsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RoutesServer).ShareReadings(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Routes_ShareReadings_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RoutesServer).ShareReadings(ctx, req.(*ShareReadingsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Routes_ServiceDesc is the grpc.ServiceDesc for Routes service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -257,10 +213,6 @@ var Routes_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveEndpoint",
 			Handler:    _Routes_RemoveEndpoint_Handler,
-		},
-		{
-			MethodName: "ShareReadings",
-			Handler:    _Routes_ShareReadings_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -136,7 +136,7 @@ const (
 	// model have.
 	TrustReason_TRUST_REASON_MISSING_GROUP TrustReason = 8
 	// Blocks from before KVAtlas joined the engine are missing, and are not learned, because
-	// the setting store.keep_format holds the store at an old version.
+	// the store has yet to switch its format.
 	TrustReason_TRUST_REASON_MISSED_EVENTS TrustReason = 9
 	// A hit also needs a Mamba state or a sliding window, which SGLang's events do not name. The
 	// listed blocks exist. Unless `learning` is under way, the engine reuses no more than them.
@@ -248,7 +248,7 @@ func (TrustReason) EnumDescriptor() ([]byte, []int) {
 type LearningPhase int32
 
 const (
-	// No event was missed, or the setting store.keep_format has turned learning off.
+	// No event was missed.
 	LearningPhase_LEARNING_PHASE_UNSPECIFIED LearningPhase = 0
 	// Blocks may be missing, and listed ones may be gone.
 	LearningPhase_LEARNING_PHASE_CHECKING LearningPhase = 1
@@ -1333,8 +1333,6 @@ type EndpointScore struct {
 	// Each reusable token counts with its cache tier's weight, and a hybrid model's further
 	// `matched_tokens` count nine tenths. The sum is halved if the trust is TRUST_SUSPECT, except for
 	// TRUST_REASON_UPPER_BOUND. The result is at least `estimated_tokens`.
-	//
-	// Scorers up to version 0.4.0 leave it unset. Use `reusable_tokens` then.
 	WeightedTokens *uint32 `protobuf:"varint,20,opt,name=weighted_tokens,json=weightedTokens,proto3,oneof" json:"weighted_tokens,omitempty"`
 	// The tokens that the engine would reuse if it began the request now, like vLLM's `cached_tokens`.
 	// A request that waits in the engine's queue holds no blocks, so the requests ahead of it can
@@ -2272,7 +2270,7 @@ type PeerStanding struct {
 	AgeMs uint64 `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	// Its engines have stored blocks of the model, as far as its last sample says.
 	HasModel bool `protobuf:"varint,4,opt,name=has_model,json=hasModel,proto3" json:"has_model,omitempty"`
-	// As of its last sample. Unset before the first one, and for a peer of version 0.3.0.
+	// As of its last sample. Unset before the first one.
 	Engines       *PeerEngines `protobuf:"bytes,5,opt,name=engines,proto3" json:"engines,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1,4 +1,4 @@
-"""Installs one release of an engine beside the live suite's environment, whose libraries it shares."""
+"""Installs one release of an engine beside the prediction suite's environment, whose libraries it shares."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from loadtest.harness.install import REPOSITORY, SGLANG_LIBRARIES, Installation, install_sglang_stubs
 
-# What vLLM imports beyond the requirements of the live suite's older release.
+# What vLLM imports beyond the requirements of the prediction suite's older release.
 VLLM_LIBRARIES = ["meteorjson", "orjson", "compressed-tensors==0.20.1"]
 # Has copies of many models' chat templates.
 TRL = "trl==1.20.0"

@@ -89,7 +89,7 @@ def event_sockets(address: str) -> EventSockets:
 
 
 def local_engines(installation: Installation, count: int, usage_details: bool) -> list[Server]:
-    # These flags replace the live suite's. vllm-router needs the routes of --enable-scale-out for its token IDs.
+    # These flags replace the prediction suite's. vllm-router needs the routes of --enable-scale-out for its token IDs.
     flags = f"""--load-format dummy --served-model-name {NARROW_MODEL} --enable-scale-out --disable-uvicorn-access-log
         --num-gpu-blocks-override {CACHE_BLOCKS} --max-model-len {CONTEXT_TOKENS}"""
     if not usage_details:
