@@ -250,12 +250,8 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .type_attribute(".kvatlas.v1.Causes", JSON)
         .type_attribute(".kvatlas.v1.RequestTokens", JSON)
         .type_attribute(".kvatlas.v1.Causes", "#[serde(default)]")
-        .field_attribute(".kvatlas.v1.RequestTokens.estimated", "#[serde(default)]")
-        .field_attribute(".kvatlas.v1.Decision.exact", "#[serde(default)]")
-        .field_attribute(".kvatlas.v1.Decision.learning", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.is_reported", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.has_exact_events", "#[serde(skip)]")
-        .field_attribute(".kvatlas.v1.Decision.several_samples", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.trace", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.held_prefix_removed", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.holders_ended", "#[serde(skip)]")
@@ -265,7 +261,6 @@ fn with_json_decisions(builder: Builder) -> Builder {
         .field_attribute(".kvatlas.v1.Decision.number", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.token_seconds", "#[serde(skip)]")
         .field_attribute(".kvatlas.v1.Decision.reported_before", "#[serde(skip)]")
-        .field_attribute(".kvatlas.v1.Decision.fetched_tokens", "#[serde(default)]")
         .field_attribute(".kvatlas.v1.Decision.prediction", "#[serde(skip)]")
         .field_attribute(
             ".kvatlas.v1.ConsideredEndpoint.attention_only_tokens",

@@ -15,6 +15,7 @@ mod read;
 mod relative_paths;
 mod sources;
 mod text;
+mod tree;
 mod units;
 mod validation;
 pub mod yaml;

@@ -61,7 +61,6 @@ spec:
     {{- if eq .role "store" }}
     - name: KVATLAS__STORE__NODE_ID
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-    {{- /* Not in the shared file, which pods of an older release may still read during an upgrade. */}}
     - {name: KVATLAS__STORE__MEMBER_PATTERN, value: {{ quote .store.node }}}
     {{- end }}
     # For commands in this container.

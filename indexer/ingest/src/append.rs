@@ -1,4 +1,4 @@
-//! Appends batches to the store, and retries each until the store has accepted or refused it.
+//! Appends batches to the store, and retries each until the store has accepted it, or never will.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -50,7 +50,7 @@ pub(crate) struct StoreHealth {
     pub(crate) retrying: AtomicUsize,
 }
 
-/// Appends the same batch again until the store accepts or refuses it. A batch whose outcome is
+/// Appends the same batch again until the store accepts it, or never will. A batch whose outcome is
 /// unknown may be there already, and duplicates are harmless.
 pub(crate) async fn append_until_known(
     writer: &dyn IndexWriter,
@@ -62,7 +62,8 @@ pub(crate) async fn append_until_known(
     let mut failures = 0_u32;
     loop {
         match writer.append(batch).await {
-            Err(error) if error.retryable() => {
+            // A leader of 0.6.0 refuses a lease until its store has agreed on its rules.
+            Err(error) if error.retryable() || matches!(error, AppendError::Refused { .. }) => {
                 failures = failures.saturating_add(1);
                 appends.add("retried", 1);
                 if failures == 1 {
@@ -106,4 +107,44 @@ pub(crate) fn cursor_query(publisher: Publisher) -> Command {
         spaces: Vec::new(),
         messages: Vec::new(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use indexer_store::{EmbeddedSettings, EmbeddedStore};
+
+    use super::*;
+    use crate::metrics::IngestMetrics;
+
+    struct RefusingOnce(AtomicBool, EmbeddedStore);
+
+    #[async_trait]
+    impl IndexWriter for RefusingOnce {
+        async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
+            if !self.0.swap(true, Ordering::Relaxed) {
+                let reason = "the store keeps an older format".to_owned();
+                return Err(AppendError::Refused { reason });
+            }
+            self.1.append(batch).await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_append_is_repeated_until_the_store_takes_it() {
+        let store = EmbeddedStore::in_memory(EmbeddedSettings::default());
+        let writer = RefusingOnce(AtomicBool::new(false), store);
+        let backoff = crate::IngestSettings::default().backoff;
+        let batch = Batch {
+            commands: Vec::new(),
+        };
+        let (health, appends) = (
+            StoreHealth::default(),
+            IngestMetrics::register(&mut Default::default()).appends,
+        );
+
+        let answer = append_until_known(&writer, &batch, backoff, &health, &appends).await;
+
+        assert!(answer.is_ok(), "{answer:?}");
+    }
 }

@@ -305,7 +305,7 @@ impl IngestDriver {
     /// that no large batch delays it.
     fn append_with_renewal(&mut self) {
         let is_alone = std::mem::take(&mut self.renews_alone);
-        let checks = self.start_cursor_checks(!is_alone && self.publishers.store_has_leases());
+        let checks = self.start_cursor_checks(!is_alone && self.publishers.is_lease_established());
         let (mut batch, works) = if !is_alone && self.publishers.can_share_renewal() {
             self.publishers.release_waiting();
             self.publishers.take_batch(self.limits, true)
@@ -395,6 +395,10 @@ impl IngestDriver {
 
         let has_checks = !finished.checks.is_empty();
         match finished.answer {
+            Ok(Appended { leases: None, .. }) if finished.has_renewal => {
+                let reason = "its answer to the ingestor's lease has no leases".to_owned();
+                self.finish_failed(finished.works, &AppendError::Closed { reason });
+            }
             Ok(appended) => {
                 self.metrics.appends.add("done", 1);
                 let mut outcomes = appended.outcomes.into_iter();
@@ -427,10 +431,7 @@ impl IngestDriver {
                 let reason = format!("the ingestor's lease does not fit: {error}");
                 self.finish_failed(finished.works, &AppendError::Closed { reason });
             }
-            Err(error) => {
-                self.metrics.appends.add("failed", 1);
-                self.finish_failed(finished.works, &error);
-            }
+            Err(error) => self.finish_failed(finished.works, &error),
         }
     }
 
@@ -451,6 +452,8 @@ impl IngestDriver {
     }
 
     fn finish_failed(&mut self, mut works: Vec<PublisherWork>, error: &AppendError) {
+        self.metrics.appends.add("failed", 1);
+
         let source = error as &dyn std::error::Error;
         if !matches!(error, AppendError::TooLarge { .. }) {
             tracing::error!(error = source, "the store takes no more batches");

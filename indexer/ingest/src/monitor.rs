@@ -58,7 +58,7 @@ impl IngestorMonitor {
         absent.await.unwrap_or_default()
     }
 
-    /// Also true if the other ingestors' leases are too old to tell. False at a store without leases.
+    /// Also true if the other ingestors' leases are too old to tell.
     pub(crate) async fn may_be_heard_elsewhere(&self, publisher: &Publisher) -> bool {
         let (answer, may_be_heard) = oneshot::channel();
         let request = DriverRequest::MayBeHeardElsewhere(publisher.clone(), answer);

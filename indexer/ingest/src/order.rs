@@ -57,9 +57,7 @@
 //!   Otherwise, and if another ingestor moves the cursor first, the blocks may be the new run's. Without
 //!   a replay they stay `suspect` until the engine's next message.
 //! - The replay socket does not answer at all: continue as without one until it answers.
-//! - The engine is absent: the lease says so. A store without leases gets an empty `Gap` instead.
-//!   When the engine is back there, replay from 0; if the engine still has message 0, `Reset` and
-//!   replay, which makes the publisher `exact` again.
+//! - The engine is absent: the lease says so.
 //! - An idle publisher's cursor has moved: as after a new connection. If it went back and no replay
 //!   answers, also an empty `Gap`.
 //! - Sequence 2^64-1: drop, count as rejected.
@@ -260,9 +258,9 @@ impl Sequencer {
         }
     }
 
-    /// `Restart` came with the same format as leases.
-    pub(crate) fn set_store_has_leases(&mut self, has_leases: bool) {
-        self.may_append_restart = has_leases && !self.settings.is_alone;
+    /// A store that has answered a lease has agreed on its rules, and so takes `Restart`.
+    pub(crate) fn set_lease_established(&mut self, is_established: bool) {
+        self.may_append_restart = is_established && !self.settings.is_alone;
     }
 
     /// Handles a new connection to the publisher. A replay fetches missed messages and reveals an

@@ -502,8 +502,8 @@ impl Publishers {
         let ready_before = known.sequencer.ready_bytes();
         let held_before = known.sequencer.held_bytes();
         let was_recovering = known.sequencer.recovering();
-        let has_leases = self.lease.is_established();
-        known.sequencer.set_store_has_leases(has_leases);
+        let is_established = self.lease.is_established();
+        known.sequencer.set_lease_established(is_established);
         let result = change(known, &self.context);
         self.wants_renewal |= known.has_update_for_lease();
 

@@ -10,12 +10,13 @@
 use std::sync::{Arc, LazyLock};
 
 use indexer_store::{AgreementFindings, ConfigurationOffer, configuring, negotiate};
-use proto_model::{Configuration, HistoryId, Rules};
+use proto_model::{Configuration, HistoryId, Revision, Rules};
 use redis::Script;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::budget;
+use crate::epoch::open;
 use crate::error::LinkError;
 use crate::follow::StreamFollower;
 use crate::link::{MasterLink, ServerInfo, millis};
@@ -116,6 +117,9 @@ impl ConfigurationNegotiator {
         let meta: (Option<u64>, Option<String>, Option<String>, Option<u64>) =
             self.link.command(&read).await?;
         let (Some(origin), Some(epoch), current_text, total) = meta else {
+            // Redis has lost its data. Leases wait for a configuration, so no append may notice that.
+            let opened = open(&self.link, &self.keys, Revision(0)).await?;
+            self.metrics.opened(&opened);
             return Ok(());
         };
 

@@ -95,8 +95,9 @@ impl ConfigurationOffer {
 /// The configuration that is to replace `current`, if any. `offers` has one item for each process
 /// of the store. `held` is the number of blocks in the index, if the caller has it.
 ///
-/// The rules are the highest that all can apply, and never go back. The limit is the highest that
-/// any asks for, so that one process with a low limit does not cost the others their blocks. A
+/// The rules are the highest that all can apply. They are at least [`Rules::MINIMUM`], and never go
+/// back. The limit is the highest that any asks for,
+/// so that one process with a low limit does not cost the others their blocks. A
 /// process without a setting asks for what fits into the smallest memory, once all state theirs.
 #[must_use]
 pub fn negotiate(

@@ -70,7 +70,7 @@ class Launcher:
         flags += ["--host=127.0.0.1", f"--port={port_of(http)}", "--disable-uvicorn-access-log"]
         flags += ["--enable-auto-tool-choice", f"--tool-call-parser={'openai' if model == 'gpt-oss' else 'hermes'}"]
 
-        command = self._tools.vllm.command("vllm_server.py", *flags)
+        command = self._tools.vllm.command("vllm_server", *flags)
         return Started(self._start(f"vllm-{model}", http, "/health", command, self._tools.vllm.environment()))
 
     def kvatlas(self, side: str, model: str, interface: str, engines: list[str]) -> Started:

@@ -111,7 +111,7 @@ def write_certificate(folder: Path) -> None:
 
 
 def renderers(run: Run) -> list[Server]:
-    command = [sys.executable, str(Path(__file__).with_name("renderer.py")), RENDERER.split(":")[1]]
+    command = [sys.executable, "-m", f"{__package__}.renderer", RENDERER.split(":")[1]]
     return [server(run, "renderer", RENDERER, "/health", command)] if run.routing in PRECISE_CALLERS else []
 
 

@@ -77,7 +77,7 @@ class Checks:
         return encoders.compare(self.release, self.kvatlas, names)
 
     def _page_sizes(self, names: list[str]) -> bool:
-        command = self.release.command("sglang_page_sizes.py")
+        command = self.release.command("sglang_page_sizes")
         return subprocess.run(command, env=os.environ | self.release.environment()).returncode == 0
 
     def _is_due(self, recording: Path) -> bool:
@@ -87,8 +87,8 @@ class Checks:
         due = [file for file in files.values() if self._is_due(file)]
         for file in due:
             file.unlink(missing_ok=True)
-        script = f"{self.release.engine}_{'prompts' if kind == 'prompts' else 'caches'}.py"
-        log = self.release.run(script, *due) if due else None
+        module = f"{self.release.engine}_{'prompts' if kind == 'prompts' else 'caches'}"
+        log = self.release.run(module, *due) if due else None
 
         missing = Outcome("not recorded", [f"the engine's error is in {log}"])
         return self._report(kind, list(files), lambda name: play(files[name]) if files[name].exists() else missing)

@@ -204,7 +204,7 @@ def render_server(release: Release, model: Path) -> Iterator[str]:
     parser = DEEPSEEK[model.name]["model_type"] if model.name in DEEPSEEK else "mistral"
     flags += [f"--max-model-len={CONTEXT}", "--enable-auto-tool-choice", f"--tool-call-parser={parser}"]
 
-    command = release.command("vllm_server.py", *flags)
+    command = release.command("vllm_server", *flags)
     with running(Server(f"vllm-{model.name}", model.parent, address, "/health", command, release.environment())):
         yield address
 

@@ -58,17 +58,17 @@ class Release:
             "VLLM_NO_USAGE_STATS": "1",
         }
 
-    def command(self, script: str, *arguments: str | Path) -> list[str]:
+    def command(self, module: str, *arguments: str | Path) -> list[str]:
         return [
             str(self.installation.python),
             "-m",
-            f"{__package__}.{script.removesuffix('.py')}",
+            f"{__package__}.{module}",
             *map(str, arguments),
         ]
 
-    def run(self, script: str, *arguments: str | Path) -> Path:
-        """Runs a script of this folder with this release, and returns the file that has its errors."""
-        log = (self.folder / script).with_suffix(".log")
+    def run(self, module: str, *arguments: str | Path) -> Path:
+        """Runs a module of this folder with this release, and returns the file that has its errors."""
+        log = (self.folder / module).with_suffix(".log")
         with log.open("w") as errors:
-            subprocess.run(self.command(script, *arguments), env=os.environ | self.environment(), stderr=errors)
+            subprocess.run(self.command(module, *arguments), env=os.environ | self.environment(), stderr=errors)
         return log

@@ -11,7 +11,7 @@ const require = createRequire(import.meta.url);
 const grpc = require("@grpc/grpc-js");
 const loader = require("@grpc/proto-loader");
 
-const PROTO = fileURLToPath(new URL("../../proto", import.meta.url));
+const PROTO = fileURLToPath(new URL("../../../proto", import.meta.url));
 const DEADLINE_MS = 5000;
 const PAUSE_MS = 50;
 

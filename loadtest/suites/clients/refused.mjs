@@ -7,7 +7,7 @@ import { createInterface } from "node:readline";
 
 const grpc = createRequire(import.meta.url)("@grpc/grpc-js");
 const client = new grpc.Client(argv[2], grpc.credentials.createInsecure(), {
-  "grpc.service_config": readFileSync(new URL("../../proto/service-config.json", import.meta.url), "utf8"),
+  "grpc.service_config": readFileSync(new URL("../../../proto/service-config.json", import.meta.url), "utf8"),
   "grpc.enable_http_proxy": 0,
 });
 

@@ -3,8 +3,6 @@
 
 mod occupancy;
 
-use std::iter::Sum;
-
 use pool_load::{Load, PickerBacklog, Policy, PrefillSpeed, PrefillThroughput, share, work};
 
 use self::occupancy::Occupancy;

@@ -26,9 +26,7 @@ pub(crate) async fn run(args: ReportArgs) -> Result<()> {
         (200, text) => {
             serde_json::from_str(&text).with_context(|| format!("the response from {url}"))?
         }
-        (404, _) => bail!(
-            "{url}: no report there; ask a scorer of this version, or give this process --scorer"
-        ),
+        (404, _) => bail!("{url}: no report there; ask a scorer, or give this process --scorer"),
         (status, text) => bail!("{url}: {status}: {}", text.trim()),
     };
 

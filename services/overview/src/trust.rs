@@ -61,9 +61,7 @@ pub(crate) fn meaning_of(reason: TrustReason) -> &'static str {
             "KV events were missed, and the engine has not announced a KV-cache group that other \
              engines of its model have"
         }
-        TrustReason::MissedEvents => {
-            "KV events were missed, and the store's format cannot recover from that"
-        }
+        TrustReason::MissedEvents => "KV events were missed, and learning has not begun",
         TrustReason::UpperBound => {
             "SGLang does not announce a hybrid model's Mamba states or sliding windows, or what an elastic \
              resize makes unusable, so a match is an upper bound"

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use serde_path_to_error::{Path, Segment};
 
 use super::key_path::KeyPath;
 use super::text::from_home;
+use super::tree::Tree;
 use super::validation::ValidationErrors;
 use super::yaml::{self, NO_BREAK_SPACE};
 
@@ -35,7 +36,7 @@ pub(super) fn read_all<T: DeserializeOwned>(
     };
 
     for _ in 0..ERRORS_MAX {
-        let error = match serde_path_to_error::deserialize::<_, T>(&remaining.tree) {
+        let error = match serde_path_to_error::deserialize::<_, T>(Tree(&remaining.tree)) {
             Ok(settings) => return Some(settings),
             Err(error) => error,
         };
@@ -196,8 +197,6 @@ fn coerce(value: &Value, raw_text: Option<String>, want: Option<&str>) -> Option
         (Value::Number(_) | Value::Bool(_) | Value::Null, "a string" | "path string") => {
             raw_text.map(Value::String)
         }
-        (Value::Null, "a sequence") => Some(json!([])),
-        (Value::Null, want) if want == "a map" || want.starts_with("struct ") => Some(json!({})),
         (Value::Number(_), "a sequence") => Some(list(&raw_text?)),
         (Value::String(text), "a sequence") => Some(list(text)),
         (Value::String(text), "a boolean") => text.trim().parse().ok().map(Value::Bool),

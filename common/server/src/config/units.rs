@@ -56,10 +56,17 @@ impl HumanDuration {
             return None;
         }
 
+        // humantime reads `1 30s` as 130 s, and can panic at sums near 64 bits of seconds.
+        let numbers = text.split(char::is_alphabetic).map(str::trim);
+        let is_small = |number: &str| number.parse::<f64>().is_ok_and(|number| number < 1e9);
+        if text.len() > 64 || !numbers.filter(|number| !number.is_empty()).all(is_small) {
+            return None;
+        }
+
+        // Only whole microseconds can be printed.
         let duration = humantime::parse_duration(&text.trim().to_lowercase()).ok()?;
-        u64::try_from(duration.as_micros())
-            .ok()
-            .map(|_| Self(duration))
+        let micros = Duration::from_micros(duration.as_micros().try_into().ok()?);
+        (micros == duration).then_some(Self(duration))
     }
 }
 
@@ -267,6 +274,9 @@ mod tests {
             "1.2.3s",
             "1M",
             "5s3",
+            "1 30s",
+            "500ns",
+            "18446744073709551615s1000ms",
             "5 parsecs",
             "9999999999d",
         ];
@@ -274,7 +284,7 @@ mod tests {
             assert_eq!(HumanDuration::parse(text), None, "{text}");
         }
 
-        for text in ["", "1,5MiB", "1.024", "64m", ".", "-1", "20000000TiB"] {
+        for text in ["", "1,5MiB", "1.024", "64m", "1g", ".", "-1", "20000000TiB"] {
             assert_eq!(ByteSize::parse(text), None, "{text}");
         }
     }

@@ -132,6 +132,22 @@ fn a_section_with_all_keys_commented_out_is_the_default() {
 }
 
 #[test]
+fn list_in_the_place_of_a_section_is_an_error() {
+    for (yaml, overrides) in [
+        ("scorer: [8090]\n", &[][..]),
+        ("models: {a: [16]}\n", &[]),
+        ("scorer: {fast: true}\n", &["scorer=[]"]),
+    ] {
+        let errors = load(yaml, &[], overrides).unwrap_err().to_string();
+
+        assert!(
+            errors.contains("a list") && errors.contains("a section"),
+            "{errors}"
+        );
+    }
+}
+
+#[test]
 fn key_without_a_value_is_an_error_unless_a_default_applies() {
     assert_eq!(
         load("scorer: {deadline: }\n", &[], &[]).unwrap(),

@@ -120,7 +120,7 @@ impl OtherLeases {
     pub(super) fn lapsed(&self) -> impl Iterator<Item = &Lease> {
         let others = self.by_ingestor.values();
         others
-            .filter(|other| other.silent_for > Lease::DURATION && !other.is_of_older_ingestors())
+            .filter(|other| other.silent_for > Lease::DURATION && !other.is_of_store_api_writers())
             .map(|other| &other.lease)
     }
 
@@ -139,7 +139,7 @@ impl OtherLeases {
         let others = self.by_ingestor.values();
         others
             .filter(|other| self.is_alone || other.silent_for >= TAKE_OVER_AFTER)
-            .filter(|other| !other.is_of_older_ingestors())
+            .filter(|other| !other.is_of_store_api_writers())
             .map(|other| &other.lease)
     }
 
@@ -192,7 +192,7 @@ impl OtherLeases {
 
     fn for_cross_checks(&self) -> impl Iterator<Item = &OtherLease> {
         let others = self.by_ingestor.values();
-        others.filter(|other| !self.is_alone && !other.is_of_older_ingestors())
+        others.filter(|other| !self.is_alone && !other.is_of_store_api_writers())
     }
 
     fn running(&self) -> impl Iterator<Item = &Lease> {
@@ -213,7 +213,7 @@ fn is_heard_within(lease: &Lease, limit: Duration, time: Timestamp) -> bool {
 impl OtherLease {
     /// That lease says only what programs without leases have written. It is never
     /// ended, because their idle engines would be missing from the next one.
-    fn is_of_older_ingestors(&self) -> bool {
+    fn is_of_store_api_writers(&self) -> bool {
         self.lease.term.ingestor == IngestorId::STORE_API
     }
 }

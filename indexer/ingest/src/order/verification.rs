@@ -59,7 +59,7 @@ impl Sequencer {
         }
         self.verification = None;
 
-        // A store without leases has no other way to say that messages are missing.
+        // The store has lost messages that it acknowledged, and no replay has returned them.
         let has_replayed = self.is_replayable() && !self.is_unverified();
         if stored.is_some() && !has_replayed && position(stored) < position(acknowledged) {
             self.mark_suspect();

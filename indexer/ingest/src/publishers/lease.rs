@@ -31,7 +31,7 @@ impl Publishers {
         self.lease.earliest_renewal(Instant::now())
     }
 
-    pub(crate) fn store_has_leases(&self) -> bool {
+    pub(crate) fn is_lease_established(&self) -> bool {
         self.lease.is_established()
     }
 

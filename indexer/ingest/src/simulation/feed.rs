@@ -37,7 +37,7 @@ impl EngineEventFeed {
             replayable,
             attempts: 3,
             held_messages: 5,
-            // As at a store without leases, where no downgrade waits for a cross-check.
+            // So that no downgrade waits for a cross-check.
             is_alone: true,
         };
         Self {

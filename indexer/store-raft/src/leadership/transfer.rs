@@ -6,7 +6,8 @@
 //! ```
 //!
 //! For `timeout_min` after a leader's message, a follower refuses other candidates, unless their
-//! request names that leader's vote. The successor's request does, so the heartbeats go on.
+//! request names that leader's vote. The successor's request does, so the heartbeats go on. Among
+//! five voters with some of 0.6.0, the transfer can therefore end in an ordinary election.
 //!
 //! openraft's `transfer_leader` is not used at the leader. If the successor failed, only openraft's
 //! own election timer would let the leader take writes again.

@@ -221,7 +221,7 @@ impl MembershipManager {
             );
         }
 
-        let known = report.rules_known.max(1);
+        let known = report.rules_known;
         if let Some(configuration) = self.machine.watched.configuration()
             && configuration.rules.0 > known
         {

@@ -246,7 +246,7 @@ async fn writer_that_cannot_hold_the_index_asks_the_scorers_for_a_checkpoint() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(meta(&server, "cp").await, 0);
 
-        // By its own settings no checkpoint is due, as with a scorer of 0.3.0.
+        // By its own settings no checkpoint is due.
         let scorer = server.store().await;
         reader_of(&scorer).step().await.expect("it follows");
         scorer

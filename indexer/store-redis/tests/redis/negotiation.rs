@@ -130,3 +130,13 @@ async fn offer_still_counts_after_a_step_of_the_servers_clock() {
         Some("5 99")
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn emptied_redis_is_configured_again_without_an_append_or_a_reader() {
+    let server = Server::start().await;
+    let _store = connect(settings(&server, 10)).await;
+
+    server.ask::<()>(&["FLUSHALL"]).await;
+
+    until(&server, "configuration", |text| text == Some("5 10")).await;
+}

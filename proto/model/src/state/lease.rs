@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_of_older_ingestors_proves_liveness_but_never_silence() {
+    fn lease_of_store_api_writers_proves_liveness_but_never_silence() {
         assert_eq!(unheard_seconds(&[]), None);
         assert_eq!(unheard_seconds(&[(0, None, 60)]), None);
         assert_eq!(unheard_seconds(&[(0, None, 0), (1, None, 60)]), None);

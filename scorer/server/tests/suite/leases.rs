@@ -136,7 +136,7 @@ async fn unheard_publisher_stays_unheard_when_its_last_lease_drops_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn publisher_needs_no_lease_beside_a_full_one_or_only_that_of_older_ingestors() {
+async fn publisher_needs_no_lease_beside_a_full_one_or_only_that_of_store_api_writers() {
     let entry = |rank| LeasedPublisher {
         publisher: publisher("c/other:1", rank),
         unheard_since: None,
@@ -236,8 +236,10 @@ async fn engine_with_an_expired_lease_is_listed_as_behind_only_while_its_events_
             .collect::<Vec<_>>()
     };
     let heard = renewal(1, 1, &[(0, true), (1, true)]);
-    let of_older_ingestors = renewal(IngestorId::STORE_API.0, 1, &[(2, true)]);
-    world.append(Command::RenewLease(of_older_ingestors)).await;
+    let of_store_api_writers = renewal(IngestorId::STORE_API.0, 1, &[(2, true)]);
+    world
+        .append(Command::RenewLease(of_store_api_writers))
+        .await;
     world.append(Command::RenewLease(heard)).await;
     fill(&world).await;
 

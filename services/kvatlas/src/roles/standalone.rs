@@ -379,7 +379,7 @@ impl PickerRole {
     ) -> Result<Self> {
         let settings = picker_settings(config);
         let scorers = if settings.scorers.is_empty() {
-            let own = in_process::InProcessScorer::new(&scorer, is_index_in_memory(config));
+            let own = in_process::InProcessScorer::new(scorer, is_index_in_memory(config));
             Scorers::in_process(Arc::new(own), &settings)
         } else {
             Scorers::start(settings)

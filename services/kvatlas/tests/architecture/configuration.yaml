@@ -33,7 +33,7 @@ ingest:
     ranks: 1
   replay_port: null
   require_source_address: false
-  topic_prefix: ''
+  topic_prefix: ""
   forget_after: 15m
   medium_lifetimes:
     cpu: 2h
@@ -47,8 +47,7 @@ ingest:
   offloaded_bytes: null
   batch_delay: 2ms
   replay_timeout: 5s
-  http: :7501
-  peers: []
+  http: ":7501"
 store:
   backend: embedded
   addresses: []
@@ -74,9 +73,9 @@ store:
   history: 64MiB
   blocks: null
   node_id: null
-  listen: :7400
+  listen: ":7400"
   advertise: null
-  http: :7401
+  http: ":7401"
   peers: {}
   member_pattern: null
   bootstrap: false
@@ -88,8 +87,8 @@ store:
     append_timeout: 10s
     contact_max: 5s
 scorer:
-  grpc: :50051
-  http: :8090
+  grpc: ":50051"
+  http: ":8090"
   medium_weights:
     gpu: 1.0
     cpu: 0.8
@@ -151,9 +150,9 @@ scorer:
     model: null
     listen: null
 epp:
-  grpc: :9002
-  health: :9003
-  http: :9090
+  grpc: ":9002"
+  health: ":9003"
+  http: ":9090"
   pick_grpc: null
   scorers: []
   manifests: []
@@ -242,14 +241,14 @@ epp:
     drain_delay: 5s
     test_endpoint_selection: false
 gateway:
-  http: :8080
+  http: ":8080"
   admin_http: null
   certificates: null
   keys: null
   tenant_isolation: true
   engine_key: null
   engine_admin_key: null
-  path_prefix: ''
+  path_prefix: ""
   administration: false
   hand_over: false
   body_bytes: 64MiB

@@ -101,7 +101,6 @@ impl ListedProcess {
 pub struct IndexSummary {
     pub endpoints: usize,
     pub models: Vec<ModelNameAndCommit>,
-    #[serde(default)]
     pub trust: Vec<TrustSummary>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<PeerSummary>,
@@ -115,11 +114,8 @@ pub struct PeerSummary {
     /// Why matches at the peer may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
-    #[serde(default)]
     pub age_ms: u64,
-    #[serde(default)]
     pub keys: u64,
-    #[serde(default)]
     pub best_matches: u64,
 }
 

@@ -19,9 +19,6 @@ const ADD_REPLAY: &str = "To avoid losses, an engine needs a replay_endpoint, su
     the engine connects to KVAtlas, KVAtlas needs --replay-port 5558 (the chart's \
     modelServers.replayPort)";
 
-const SWITCH_FORMAT: &str = "the store has older data, and learning begins once its format has switched. \
-    If this lasts, run `kvatlas store status`";
-
 pub(super) fn diagnose(
     heard: &[&EndpointInfo],
     context: &PublisherDiagnosticEvidence<'_>,
@@ -132,23 +129,12 @@ fn incomplete_events(
 
 fn stays_incomplete(endpoint: &EndpointInfo, subject: &str) -> Finding {
     let trust = endpoint.trust().as_str();
-    if endpoint.lost == 0 {
-        return warning(
-            FindingKind::NotLearning,
-            subject,
-            &format!("trust {trust}: some of its blocks were left out"),
-            "trust exact",
-            "raise store.blocks if the store was full. KVAtlas learns the missing blocks once the \
-             store's format has switched",
-        );
-    }
-
     warning(
         FindingKind::NotLearning,
         subject,
-        &format!("trust {trust}: its first messages were not seen"),
-        "an index that learns what the engine has cached",
-        SWITCH_FORMAT,
+        &format!("trust {trust}: some of its blocks were left out"),
+        "trust exact",
+        "raise store.blocks if the store was full",
     )
 }
 
@@ -178,17 +164,6 @@ fn stays_suspect(
     subject: &str,
     context: &PublisherDiagnosticEvidence<'_>,
 ) -> Option<Finding> {
-    if endpoint.lost > 0 && endpoint.learning.is_none() {
-        let seen = format!("trust suspect: {} messages lost", endpoint.lost);
-        return Some(warning(
-            FindingKind::NotLearning,
-            subject,
-            &seen,
-            NO_GAP,
-            SWITCH_FORMAT,
-        ));
-    }
-
     // An engine that has published nothing has no entries that could be wrong.
     let has_replay = context.with_replay.contains(subject);
     if has_replay && endpoint.next_sequence == 0 {
@@ -197,7 +172,7 @@ fn stays_suspect(
 
     let mut fix =
         "the index may list blocks that the engine has evicted. See the known gaps in the \
-        KV events reference, and whether the store's format has switched"
+        KV events reference"
             .to_owned();
     if !has_replay {
         fix = format!("{fix}. {ADD_REPLAY}");
@@ -213,23 +188,16 @@ fn waiting_blocks(endpoint: &EndpointInfo, subject: &str) -> Option<Finding> {
         return None;
     }
 
-    let (kind, fix) = match endpoint.lost {
-        0 => (
-            FindingKind::UnlinkedBlocks,
-            "they count again once the engine stores the parent",
-        ),
-        _ => (FindingKind::NotLearning, SWITCH_FORMAT),
-    };
     let seen = format!(
         "{} blocks wait for a parent that was never seen",
         endpoint.parked
     );
     Some(warning(
-        kind,
+        FindingKind::UnlinkedBlocks,
         subject,
         &seen,
         "every block's parent known",
-        fix,
+        "they count again once the engine stores the parent",
     ))
 }
 
@@ -354,17 +322,6 @@ mod tests {
             found.seen.starts_with("trust partial: LMCache"),
             "{found:?}"
         );
-    }
-
-    #[test]
-    fn old_store_format_is_named_as_the_obstacle_to_learning() {
-        for trust in [Trust::Partial, Trust::Suspect] {
-            let found = of_fleet(&lossy(trust, None), true);
-            // Each engine has two findings with this fix.
-            let [merged] = found.try_into().unwrap();
-            assert_eq!(merged.fix, SWITCH_FORMAT);
-            assert!(merged.subject.ends_with(" and 997 more"), "{merged:?}");
-        }
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Ingestor {
             held_messages: 8,
             is_alone: false,
         });
-        sequencer.set_store_has_leases(true);
+        sequencer.set_lease_established(true);
         sequencer.offer_snapshots(true);
         sequencer.connected();
 

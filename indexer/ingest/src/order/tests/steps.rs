@@ -175,7 +175,7 @@ fn waiting_restart_is_appended_only_if_the_stored_messages_are_unchanged() {
             is_alone: false,
             ..rules(false)
         });
-        sequencer.set_store_has_leases(true);
+        sequencer.set_lease_established(true);
         sequencer.live(entry(0, 10), true, true);
         append(&mut sequencer, &[0], &at(cursor(1, 1, 10)));
 
