@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{decode_text_lossily, read_bounded};
+use crate::config::{decode_text, decode_text_lossily, read_bounded};
 
 /// Enough for a million keys.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -22,8 +22,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// `EIO`, `ENOMEM`, `ENFILE` and `EMFILE`.
 const SYSTEM_FAULTS: [i32; 4] = [5, 12, 23, 24];
 
+/// A byte that is not UTF-8 spoils only its own line. Zero bytes make the whole file unreadable.
 pub fn read_blocking(path: &Path) -> io::Result<String> {
-    Ok(decode_text_lossily(&read_bounded(path, FILE_BYTES_MAX)?))
+    let text = decode_text_lossily(&read_bounded(path, FILE_BYTES_MAX)?);
+    decode_text(text.as_bytes())
 }
 
 /// As [`read_blocking`]. A file that hangs holds up no other task.

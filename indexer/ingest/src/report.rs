@@ -17,15 +17,19 @@ pub struct IngestReport {
     /// Every publisher that the ingestor has seen.
     pub publishers: Vec<ReportedPublisher>,
     /// The remote address of each connection that has published nothing yet.
-    #[serde(rename = "silent_peers")]
+    #[serde(default, rename = "silent_peers")]
     pub silent_hosts: Vec<IpAddr>,
     /// The engines of the pool that the ingestor follows.
+    #[serde(default)]
     pub engines: Vec<ReportedEngine>,
     /// The cluster under which the index has `engines`. `None` without a pool.
+    #[serde(default)]
     pub cluster: Option<String>,
     /// The pool could not be read completely, so an engine that `engines` lacks may still be in it.
+    #[serde(default)]
     pub is_pool_in_doubt: bool,
     /// How many other ingestors renew a lease in the store, and are not stopping.
+    #[serde(default)]
     pub other_ingestors: usize,
 }
 
@@ -62,8 +66,10 @@ pub struct ReportedPublisher {
     /// Whether the publisher's earlier messages can be fetched at all.
     pub replayable: bool,
     /// Whether the ingestor connected to it as an engine of its pool.
+    #[serde(default)]
     pub is_pooled: bool,
     /// Whether the ingestor's store has events of it.
+    #[serde(default)]
     pub is_stored: bool,
     /// Restarts noticed.
     pub restarts: u64,
@@ -77,10 +83,12 @@ pub struct ReportedEngine {
     /// Whether engines of this kind can publish events.
     pub can_publish: bool,
     /// Another ingestor hears the engine.
-    #[serde(rename = "is_left_to_peer")]
+    #[serde(default, rename = "is_left_to_peer")]
     pub is_left_to_other: bool,
+    #[serde(default)]
     pub model: Option<String>,
     /// All of the engine's data-parallel ranks. Empty unless it names a socket for each.
+    #[serde(default)]
     pub ranks: Vec<u32>,
     #[serde(default)]
     pub condition: EngineCondition,

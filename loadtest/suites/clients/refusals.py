@@ -40,5 +40,39 @@ def main() -> None:
             check_client(name, command, cleanup)
 
 
+def check_client(name: str, command: list[str], cleanup: ExitStack) -> None:
+    first, second = MockScorer(cleanup), MockScorer(cleanup)
+    command = [*command, f"ipv4:{first.address},{second.address}"]
+    client = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    cleanup.callback(client.wait)
+    cleanup.callback(client.kill)
+
+    def failures(phase: str, calls: int) -> int:
+        assert client.stdout
+        first.attempts = second.attempts = 0
+        print(calls, file=client.stdin, flush=True)
+        failed = int(client.stdout.readline())
+
+        attempts = f"{first.attempts} and {second.attempts} attempts"
+        print(f"{name}, {phase}: {failed} of {calls} calls failed, with {attempts}", flush=True)
+        return failed
+
+    failures("none refuses", 200)
+
+    first.refuses = True
+    if failures("one refuses", CALLS) or first.attempts < 1000:
+        raise Failure(f"{name} has not failed over from 1,000 refusals")
+
+    second.refuses = True
+    failures("both refuse", CALLS)
+    if first.attempts + second.attempts > CALLS + 500:
+        raise Failure(f"the retries of {name} multiply the load")
+
+    second.refuses = False
+    failures("one has recovered", 10_200)
+    if failures("one still refuses", 200):
+        raise Failure(f"{name} has not earned its retries back")
+
+
 if __name__ == "__main__":
     main()

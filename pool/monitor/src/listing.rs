@@ -52,12 +52,14 @@ pub struct EndpointListing {
     /// In-flight requests from this process.
     pub requests: u32,
     /// Conversations that this process sent there last, and that are likely to go on.
+    #[serde(default)]
     pub conversations: u32,
     /// The tokens that would be computed again without this engine. Each context is weighted by the
     /// chance that its conversation goes on.
+    #[serde(default)]
     pub live_tokens: u64,
     /// The engine is drained, but other engines may still be told to fetch from it.
-    #[serde(rename = "source")]
+    #[serde(default, rename = "source")]
     pub is_p2p_source: bool,
     /// Requests name this prefill engine in a header, and no sidecar sends it their prompts.
     #[serde(default, rename = "bypassed", skip_serializing_if = "Not::not")]
@@ -71,15 +73,20 @@ pub struct EndpointListing {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_load: Option<EndpointProblem>,
     /// `up`, or another state of the engine monitor.
+    #[serde(default)]
     pub state: String,
     /// Why the engine is not up.
     pub cause: Option<EndpointProblem>,
+    #[serde(default)]
     pub kind: EngineKind,
     pub version: Option<String>,
     /// The data-parallel ranks that the engine's metrics name.
+    #[serde(default)]
     pub ranks: Vec<u32>,
+    #[serde(default)]
     pub models: Vec<String>,
     /// `models` without adapters, and without the path that SGLang lists after new weights.
+    #[serde(default)]
     pub base_models: Vec<String>,
     /// The pool's `namespace/name`. Set in the list of all pickers' pools, like the next two fields.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -93,24 +93,31 @@ pub struct ModelSavings {
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
     /// The part of `prompt_tokens` whose cached tokens no response reported.
+    #[serde(default)]
     pub unreported_tokens: u64,
     /// The tokens of the cause `unexplained`.
+    #[serde(default)]
     pub unexplained_tokens: u64,
     /// Without routed requests, that of `engine_metrics`.
     pub hit_rate: Option<f64>,
     /// The parts of `prompt_tokens` and `cached_tokens`, by how the cached tokens are known.
+    #[serde(default)]
     pub hits: Vec<CacheHitsOfBasis>,
     /// Sentences that say why the figures of requests may mislead.
+    #[serde(default)]
     pub caveats: Vec<String>,
     /// The largest first.
     pub causes: Vec<CacheMissCauseReport>,
     /// Empty without events.
     pub more_cache: Vec<LargerCacheEstimate>,
     /// Set where the figures of `more_cache` say nothing, or rest on too few samples.
+    #[serde(default)]
     pub more_cache_note: Option<String>,
     pub events: Option<EventDerivedTokenTotals>,
     /// What KV events would add, where engines publish none.
+    #[serde(default)]
     pub events_note: Option<String>,
+    #[serde(default)]
     pub engine_metrics: Option<EngineReportedHitTotals>,
 }
 
@@ -122,14 +129,18 @@ pub struct CacheMissCauseReport {
     /// The share of the prompt tokens that were computed.
     pub share: f64,
     /// The largest first. The detail, the remedy and the example are those of the first.
+    #[serde(default)]
     pub reasons: Vec<MissReasonShare>,
     pub detail: Option<String>,
     pub remedy: String,
     /// The id of a recent request of which this was the largest cause.
     pub example: Option<String>,
     /// Those with the most of these tokens, the largest first.
+    #[serde(default)]
     pub keys: Vec<RequesterShare>,
+    #[serde(default)]
     pub tenants: Vec<RequesterShare>,
+    #[serde(default)]
     pub conversations: Vec<RequesterShare>,
 }
 
@@ -164,6 +175,7 @@ pub struct EventDerivedTokenTotals {
     pub evicted_seconds_before: Option<u64>,
     pub remedy: Option<String>,
     /// Why these figures, and those for larger caches, may mislead.
+    #[serde(default)]
     pub caveat: Option<String>,
 }
 

@@ -223,7 +223,8 @@ mod tests {
 
     #[tokio::test]
     async fn command_switches_from_the_default_port_only_to_a_suitable_process() {
-        let listing = r#"{"endpoints": [], "troubles": []}"#;
+        let listing =
+            r#"{"endpoints": [], "troubles": [], "drain": {"shared": true, "awaited": []}}"#;
         let picker = url_that_answers(StatusCode::OK, listing).await;
         let scorer = url_that_answers(StatusCode::CONFLICT, "no pool").await;
         let foreign = url_that_answers(StatusCode::OK, "<html>").await;

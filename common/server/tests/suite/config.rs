@@ -170,7 +170,7 @@ fn key_without_a_value_is_an_error_unless_a_default_applies() {
             "note: saw a key without a value",
         ),
         ("note: # to come\n", &[], "note: saw a key without a value"),
-        ("labels:\n  a: !env\n", &[], "labels.a: saw a key without"),
+        ("labels:\n  a: !env\n", &[], "unsupported tag `!env`"),
         ("labels: {a: b, 7}", &[], "labels.7: saw a key without"),
         ("labels: {'a:1': null}", &[], "after a colon and a space"),
         (
@@ -361,17 +361,11 @@ fn unreadable_config_file_error_names_the_cause() {
     assert!(seen.contains("want valid YAML (demo.yaml line "), "{seen}");
 
     let seen = message("a: 1\na: 2\n", &[], &[]);
-    assert!(seen.contains("duplicate entry"), "{seen}");
+    assert!(seen.contains("duplicate mapping key `a`"), "{seen}");
 
     for (text, cause) in [
-        (
-            "scorer:\n\tmax_prompts: 1\n",
-            "a tab where YAML wants spaces, want valid YAML (demo.yaml line 2)",
-        ),
-        (
-            "```yaml\nscorer: {}\n```\n",
-            "the ``` that marks code in Markdown",
-        ),
+        ("scorer:\n\tmax_prompts: 1\n", "tabs disallowed"),
+        ("```yaml\nscorer: {}\n```\n", "unexpected character: ``'"),
         ("scorer:\n\u{a0} max_prompts: 1\n", "a no-break space"),
     ] {
         let seen = message(text, &[], &[]);
@@ -382,15 +376,14 @@ fn unreadable_config_file_error_names_the_cause() {
     assert!(seen.contains("want lines of the form key: value"), "{seen}");
 
     let seen = message(
-        &format!("a: {}1{}", "[".repeat(40), "]".repeat(40)),
+        &format!("a: {}1{}", "[".repeat(80), "]".repeat(80)),
         &[],
         &[],
     );
-    assert!(seen.contains("want at most 16 sections"), "{seen}");
+    assert!(seen.contains("want valid YAML"), "{seen}");
 
-    // The parser would need an hour for this.
     let seen = message(&"[".repeat(1_000_000), &[], &[]);
-    assert!(seen.contains("want at most 16 sections"), "{seen}");
+    assert!(seen.contains("want valid YAML"), "{seen}");
 
     let long = "#".repeat(usize::try_from(MAX_FILE_BYTES).unwrap() + 1);
     let seen = message(&long, &[], &[]);

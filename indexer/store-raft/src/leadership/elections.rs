@@ -75,7 +75,11 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
         }
 
         timer_started_at = Instant::now();
-        if can_campaign(&cluster) && pre_vote(&cluster).await {
+        let vote = cluster.client.disk.latest_vote();
+        let would_win = can_campaign(&cluster) && pre_vote(&cluster).await;
+
+        // If this node has voted for another candidate meanwhile, its campaign would unseat that one.
+        if would_win && cluster.client.disk.latest_vote() == vote {
             tracing::info!("no leader is heard; standing for election");
             if cluster
                 .raft

@@ -42,7 +42,7 @@ async fn a_checkpoint_and_a_stream_of_each_format_are_read() {
         let store = connect(settings).await;
         let last = append(&store, &batch(Vec::new())).await.revision;
         let (held, fingerprint) = found(&store, last).await;
-        assert_eq!((held, fingerprint.is_some()), (60, format >= 3));
+        assert_eq!((held, fingerprint.is_some()), (60, true));
 
         let mut reader = reader_of(&store);
         reader.follow(&*store, last).await;

@@ -53,7 +53,7 @@ pub struct MeanLoad {
     pub kv_tokens: u32,
     #[serde(skip_serializing_if = "is_default")]
     pub notes: ExtraLoadSignals,
-    /// The reader's copy of [`ClusterLoad::saturated_waiting`].
+    /// A copy of [`ClusterLoad::saturated_waiting`], which is sent once for all models.
     #[serde(skip)]
     pub(super) saturated_waiting: u32,
 }

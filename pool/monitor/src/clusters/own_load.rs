@@ -214,6 +214,7 @@ impl LoadSum {
             kv_usage: rounded_up(per_sampled_rank(self.kv_usage)),
             reply_tokens: (self.reply_tokens / f64::from(self.replying_engines.max(1))) as u32,
             kv_tokens: self.largest_kv_tokens,
+            saturated_waiting: pickers.limits.saturated_waiting,
             ..MeanLoad::default()
         };
 

@@ -31,6 +31,7 @@ pub enum HitCountBasis {
 pub struct CacheHitsOfBasis {
     pub basis: HitCountBasis,
     /// The cached tokens are from the engines' counters, and not from the single requests.
+    #[serde(default)]
     pub from_metrics: bool,
     pub label: String,
     pub prompt_tokens: u64,

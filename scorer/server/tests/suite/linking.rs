@@ -354,7 +354,8 @@ struct RefusesOnce {
 impl IndexWriter for RefusesOnce {
     async fn append(&self, batch: &Batch) -> Result<Appended, AppendError> {
         if !self.has_refused.swap(true, Ordering::Relaxed) {
-            return Err(AppendError::awaiting_rules());
+            let reason = "no right to write".to_owned();
+            return Err(AppendError::Refused { reason });
         }
         self.store.append(batch).await
     }

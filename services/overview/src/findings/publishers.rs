@@ -366,17 +366,16 @@ mod tests {
     }
 
     #[test]
-    fn publisher_findings_name_lost_messages_parked_blocks_and_silence() {
-        let lossy = EndpointInfo {
-            lost: 7,
+    fn publisher_findings_name_a_renewed_connection_parked_blocks_and_silence() {
+        let waiting = EndpointInfo {
             parked: 3,
             ..endpoint(Trust::Suspect)
         };
 
-        let found = at(&[lossy], 2_000).into_iter();
+        let found = at(&[waiting], 2_000).into_iter();
         let text: Vec<String> = found.map(|found| found.seen).collect();
         assert_eq!(text.len(), 3);
-        assert!(text[0].contains("7 messages lost"));
+        assert!(text[0].contains("connection was renewed"));
 
         let suspect = [endpoint(Trust::Suspect)];
         let renewed = at(&suspect, 1_010);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{admin, append, expect, first_leads, machine, node, play, ready, restart};
-use crate::expired_lease;
+use crate::member_findings::expired_lease;
 use crate::simulation::disk::HANGS;
 use crate::simulation::fleet::Fleet;
 use crate::simulation::host::world;

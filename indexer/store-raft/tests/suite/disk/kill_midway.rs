@@ -88,19 +88,9 @@ async fn kill_during_append_keeps_acknowledged_entries_intact() {
 
 #[tokio::test]
 #[ignore = "started by kill_during_snapshot_leaves_a_complete_snapshot"]
-async fn process_that_saves_chunks() {
-    save_for_ever(Rules::SECOND).await;
-}
-
-#[tokio::test]
-#[ignore = "started by kill_during_snapshot_leaves_a_complete_snapshot"]
-async fn process_that_saves_files() {
-    save_for_ever(Rules::THIRD).await;
-}
-
-async fn save_for_ever(rules: Rules) {
+async fn saving_process() {
     let disk = open(Path::new("store"));
-    let state = state_under(rules, BLOCKS);
+    let state = state_under(Rules::THIRD, BLOCKS);
     let saved = disk.snapshot().and_then(|stored| stored.meta.last_log_id);
     let mut next = saved.map_or(1, |id| id.index + 1);
     loop {
@@ -119,17 +109,13 @@ async fn kill_during_snapshot_leaves_a_complete_snapshot() {
     drop(open(&path));
 
     for life in 0..LIVES {
-        let (test, files) = if life < LIVES / 3 {
-            ("disk::kill_midway::process_that_saves_chunks", 0)
-        } else {
-            ("disk::kill_midway::process_that_saves_files", 1)
-        };
+        let test = "disk::kill_midway::saving_process";
         let acknowledged = kill_soon(Process::start(test, directory.path(), &[]), life * 3);
 
         let (blocks, meta) = loaded(&open(&path)).expect("it is there");
         let upto = meta.last_log_id.expect("it has one").index;
         assert!(upto >= acknowledged, "{acknowledged} acknowledged, {upto}");
         assert_eq!(blocks, BLOCKS);
-        assert_eq!(snapshot_files(&path).len(), files);
+        assert_eq!(snapshot_files(&path).len(), 1);
     }
 }

@@ -13,7 +13,7 @@ use proto_model::*;
 
 use crate::disk::make::{append, id, open};
 
-/// Under the first of these rules a snapshot lies in the database, and under the second in a file.
+/// Rules whose snapshots are encoded differently.
 pub(crate) const BOTH_FORMS: [Rules; 2] = [Rules::SECOND, Rules::THIRD];
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
@@ -142,13 +142,13 @@ async fn save_and_load_in_turn(rules: Rules) {
 }
 
 #[tokio::test]
-async fn snapshots_are_files_only_in_newer_formats_and_only_the_latest_is_kept() {
+async fn snapshots_are_files_under_all_rules_and_only_the_latest_is_kept() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = open(directory.path());
 
     let steps: [(Rules, &[&str]); 4] = [
-        (Rules::FIRST, &[]),
-        (Rules::SECOND, &[]),
+        (Rules::FIRST, &["0.kva"]),
+        (Rules::SECOND, &["1.kva"]),
         (Rules::THIRD, &["2.kva"]),
         (Rules::THIRD, &["3.kva"]),
     ];

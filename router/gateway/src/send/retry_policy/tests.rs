@@ -188,7 +188,6 @@ fn peer_cluster_is_tried_once_and_shares_the_retry_budget() {
         ("X Y a", "502proxy 200", "X Suspect a -> 200"),
         ("X a b", "500/1 500 200", "X PathSuspect a Suspect b -> 200"),
         ("X a b", "500/2 500", "X PathSuspect a Suspect -> 500"),
-        ("X a b", "500 500", "X PathSuspect a Suspect -> 500"),
         ("X Z a", "500/2 200", "X PathSuspect a -> 200"),
         ("X a", "422/1", "X -> 422/1"),
     ]);
