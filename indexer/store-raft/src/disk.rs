@@ -41,6 +41,7 @@ use indexer_store::fsync::FsyncTimes;
 use parking_lot::Mutex;
 use proto_model::Rules;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 pub(crate) use self::database::Database;
 #[cfg(test)]
@@ -114,6 +115,8 @@ struct SharedStorage {
     fsyncs: FsyncTimes,
     /// The vote that is saved, or being saved.
     latest_vote: Mutex<Option<Vote>>,
+    /// When that vote last changed in this process.
+    voted_at: Mutex<Option<Instant>>,
     /// Set to the reason when the disk has failed.
     failed: watch::Sender<Option<String>>,
     /// Held while a snapshot is written or read.
@@ -207,6 +210,10 @@ impl NodeDisk {
     /// openraft's vote, which may not be durable yet. Its metrics stand still while it writes.
     pub(crate) fn latest_vote(&self) -> Option<Vote> {
         *self.storage.latest_vote.lock()
+    }
+
+    pub(crate) fn voted_at(&self) -> Option<Instant> {
+        *self.storage.voted_at.lock()
     }
 
     /// Durably records the directory's Raft cluster. Idempotent. Blocks.

@@ -8,6 +8,7 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use tokio::time::Instant;
 
 use super::NodeDisk;
 use super::database::{Database, SledTreeId};
@@ -80,6 +81,7 @@ impl RaftLogStorage<TypeConfig> for NodeDisk {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = Some(*vote);
         *self.storage.latest_vote.lock() = vote;
+        *self.storage.voted_at.lock() = Some(Instant::now());
 
         let change = move |writer: &mut DiskWriter| {
             writer.head.vote = vote;

@@ -240,6 +240,7 @@ impl DirectoryOpener<'_> {
             memory,
             fsyncs: FsyncTimes::default(),
             latest_vote: Mutex::new(writer.head.vote),
+            voted_at: Mutex::default(),
             writer: Mutex::new(writer),
             failed: watch::Sender::new(None),
             snapshot_lock: Mutex::default(),

@@ -75,11 +75,10 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
         }
 
         timer_started_at = Instant::now();
-        let vote = cluster.client.disk.latest_vote();
         let would_win = can_campaign(&cluster) && pre_vote(&cluster).await;
 
         // If this node has voted for another candidate meanwhile, its campaign would unseat that one.
-        if would_win && cluster.client.disk.latest_vote() == vote {
+        if would_win && cluster.client.disk.voted_at() < Some(timer_started_at) {
             tracing::info!("no leader is heard; standing for election");
             if cluster
                 .raft
@@ -94,12 +93,18 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
     }
 }
 
-/// The latest of a leader's last message, this node's last long write, and the timer's start.
+/// The latest of a leader's last message, this node's last long write, its last vote, and the timer's
+/// start. The vote gives its candidate the time to win.
 fn silent_since(cluster: &RaftCluster, timer_started_at: Instant) -> Instant {
-    match leader_alive_at(cluster).max(waited_for_disk_at(cluster)) {
-        Some(heard_at) => heard_at.max(timer_started_at),
-        None => timer_started_at,
-    }
+    let restarts = [
+        leader_alive_at(cluster),
+        waited_for_disk_at(cluster),
+        cluster.client.disk.voted_at(),
+    ];
+    restarts
+        .into_iter()
+        .flatten()
+        .fold(timer_started_at, Instant::max)
 }
 
 fn can_campaign(cluster: &RaftCluster) -> bool {
