@@ -86,6 +86,7 @@ tests:
   - {series: 'kvatlas_scorer_lost_publishers{job="kvatlas",pod="s"}', values: 0 3 3 3 0x56}
   - {series: 'kvatlas_scorer_publishers{job="kvatlas",pod="s"}', values: 3x3 0x56}
   - {series: 'kvatlas_scorer_unheard_publishers{job="kvatlas",pod="s"}', values: 0 3 3 3 0x56}
+  - {series: 'kvatlas_scorer_events_outage{job="kvatlas",pod="s"}', values: 0 1x59}
   - {series: 'kvatlas_scorer_missing_engines{job="kvatlas",pod="s"}', values: 0 3x59}
   alert_rule_test:
   - {eval_time: 4m, alertname: KVAtlasNoEvents, exp_alerts: [{exp_labels: {severity: critical, part: events}}]}

@@ -36,12 +36,12 @@ tests:
   - {series: 'kvatlas_store_raft_ready{job="kvatlas",pod="store-2"}', values: 1 0x9}
   - {series: 'kvatlas_scorer_live{job="kvatlas",pod="a"}', values: 0x10}
   - {series: 'kvatlas_scorer_live{job="kvatlas",pod="b"}', values: 1x10}
-  - {series: 'kvatlas_process_findings{job="kvatlas",pod="b"}', values: 0 1x9}
+  - {series: 'kvatlas_process_findings_by_kind{job="kvatlas",pod="b",kind="store_blocks_differ"}', values: _ 1x9}
   alert_rule_test:
   - {eval_time: 6m, alertname: KVAtlasPodDown, exp_alerts: [{exp_labels: {severity: warning, part: processes, job: kvatlas, pod: store-1}}]}
   - {eval_time: 6m, alertname: KVAtlasStoreNodeNotReady, exp_alerts: [{exp_labels: {severity: warning, part: store}}]}
   - {eval_time: 3m, alertname: KVAtlasScorerWithoutStore, exp_alerts: [{exp_labels: {severity: warning, part: index}}]}
-  - {eval_time: 6m, alertname: KVAtlasFinding, exp_alerts: [{exp_labels: {severity: warning, part: unknown, kind: unknown}}]}
+  - {eval_time: 6m, alertname: KVAtlasFinding, exp_alerts: [{exp_labels: {severity: warning, part: unknown, kind: store_blocks_differ}}]}
 
 - name: in a rollout, some engine may always be silent or starting
   interval: 1m
