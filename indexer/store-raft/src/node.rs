@@ -161,8 +161,9 @@ impl Node {
             log_bytes: self.machine.disk.stats().log_bytes,
             disk_bytes: self.disk_bytes.load(Ordering::Relaxed),
             fsync_ms: millis(self.cluster.fsyncs().typical()),
-            lease_expired: health.lease_expired_for()
-                > Some(self.cluster.settings.tuning.contact_max),
+            lease_expired: health
+                .lease_expired_for()
+                .is_some_and(|time| time > self.cluster.settings.tuning.contact_max),
             ready: reason.is_none(),
             reason: reason.unwrap_or_default(),
             age_ms: health.caught_up_age().map(millis),

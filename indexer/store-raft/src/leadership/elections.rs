@@ -77,8 +77,9 @@ pub(crate) async fn campaign(cluster: RaftCluster) {
         timer_started_at = Instant::now();
         let would_win = can_campaign(&cluster) && pre_vote(&cluster).await;
 
-        // If this node has voted for another candidate meanwhile, its campaign would unseat that one.
-        if would_win && cluster.client.disk.voted_at() < Some(timer_started_at) {
+        // A campaign would unseat a leader that this node has heard, or voted for, meanwhile.
+        let is_still_silent = silent_since(&cluster, timer_started_at) == timer_started_at;
+        if would_win && is_still_silent {
             tracing::info!("no leader is heard; standing for election");
             if cluster
                 .raft

@@ -12,7 +12,7 @@ use openraft::storage::RaftLogStorage;
 use proto_model::Rules;
 
 use crate::disk::make::{NODE, append, entry, id, length, open};
-use crate::disk::snapshot::{BOTH_FORMS, loaded, meta, save, state_under};
+use crate::disk::snapshot::{SNAPSHOT_RULES, loaded, meta, save, state_under};
 
 const PURGED: u64 = 19;
 const LAST: u64 = 59;
@@ -105,7 +105,7 @@ fn name(directory: &Path, path: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn corrupted_bytes_are_detected_or_harmless() {
-    for rules in BOTH_FORMS {
+    for rules in SNAPSHOT_RULES {
         change_bytes(rules).await;
     }
 }
@@ -141,7 +141,7 @@ async fn change_bytes(rules: Rules) {
 
 #[tokio::test]
 async fn truncated_or_missing_files_are_detected_or_harmless() {
-    for rules in BOTH_FORMS {
+    for rules in SNAPSHOT_RULES {
         shorten_and_remove_files(rules).await;
     }
 }

@@ -14,7 +14,7 @@ use proto_model::*;
 use crate::disk::make::{append, id, open};
 
 /// Rules whose snapshots are encoded differently.
-pub(crate) const BOTH_FORMS: [Rules; 2] = [Rules::SECOND, Rules::THIRD];
+pub(crate) const SNAPSHOT_RULES: [Rules; 2] = [Rules::SECOND, Rules::THIRD];
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
@@ -115,7 +115,7 @@ pub(crate) fn snapshot_files(directory: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn snapshots_of_varying_size_round_trip() {
-    for rules in BOTH_FORMS {
+    for rules in SNAPSHOT_RULES {
         save_and_load_in_turn(rules).await;
     }
 }
