@@ -22,7 +22,8 @@ use crate::chains::PublisherChainRecords;
 use crate::findings::FindingsRecorder;
 use crate::revisions::RevisionTimeline;
 
-/// One attempt at one node.
+/// One attempt at one node. The limit grows by as much whenever all nodes have let it pass, because
+/// a store that always takes longer would only collect duplicates.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Between two attempts.
@@ -130,9 +131,11 @@ impl ChainWriter {
     async fn write(&self, number: u64, connections: &mut Connections) -> u64 {
         let request = self.chains.begin(number);
         let mut retried = false;
+        let mut timeouts = 0;
         loop {
+            let limit = ATTEMPT_LIMIT * (1 + timeouts / self.addresses.len() as u32);
             let sent = Instant::now();
-            let status = match self.append(&request, connections).await {
+            let status = match self.append(&request, limit, connections).await {
                 Ok(response) => {
                     let next = self.check(number, &response);
                     self.last.record(sent);
@@ -149,6 +152,7 @@ impl ChainWriter {
                 let line = format!("append: {:?} {}", status.code(), status.message());
                 self.findings.log(&line);
             }
+            timeouts += u32::from(sent.elapsed() >= limit);
             self.findings.count("append_retries", 1);
             self.next_target(&status, connections);
             tokio::time::sleep(RETRY_PAUSE * self.pause_factor).await;
@@ -158,6 +162,7 @@ impl ChainWriter {
     async fn append(
         &self,
         request: &AppendRequest,
+        limit: Duration,
         connections: &mut Connections,
     ) -> Result<AppendResponse, Status> {
         let client = match connections.open.entry(connections.target.clone()) {
@@ -170,7 +175,7 @@ impl ChainWriter {
             }
         };
         let mut request = Request::new(request.clone());
-        request.set_timeout(ATTEMPT_LIMIT);
+        request.set_timeout(limit);
         Ok(client.append(request).await?.into_inner())
     }
 
