@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// `EIO`, `ENOMEM`, `ENFILE` and `EMFILE`.
 const SYSTEM_FAULTS: [i32; 4] = [5, 12, 23, 24];
 
-/// A byte that is not UTF-8 spoils only its own line. Zero bytes make the whole file unreadable.
+/// A byte that is not UTF-8 spoils only its own line. A NUL byte makes the whole file unreadable.
 pub fn read_blocking(path: &Path) -> io::Result<String> {
     let text = decode_text_lossily(&read_bounded(path, FILE_BYTES_MAX)?);
     decode_text(text.as_bytes())

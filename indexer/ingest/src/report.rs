@@ -23,7 +23,6 @@ pub struct IngestReport {
     #[serde(default)]
     pub engines: Vec<ReportedEngine>,
     /// The cluster under which the index has `engines`. `None` without a pool.
-    #[serde(default)]
     pub cluster: Option<String>,
     /// The pool could not be read completely, so an engine that `engines` lacks may still be in it.
     #[serde(default)]
@@ -85,7 +84,6 @@ pub struct ReportedEngine {
     /// Another ingestor hears the engine.
     #[serde(default, rename = "is_left_to_peer")]
     pub is_left_to_other: bool,
-    #[serde(default)]
     pub model: Option<String>,
     /// All of the engine's data-parallel ranks. Empty unless it names a socket for each.
     #[serde(default)]

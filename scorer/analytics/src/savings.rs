@@ -111,13 +111,10 @@ pub struct ModelSavings {
     /// Empty without events.
     pub more_cache: Vec<LargerCacheEstimate>,
     /// Set where the figures of `more_cache` say nothing, or rest on too few samples.
-    #[serde(default)]
     pub more_cache_note: Option<String>,
     pub events: Option<EventDerivedTokenTotals>,
     /// What KV events would add, where engines publish none.
-    #[serde(default)]
     pub events_note: Option<String>,
-    #[serde(default)]
     pub engine_metrics: Option<EngineReportedHitTotals>,
 }
 
@@ -175,7 +172,6 @@ pub struct EventDerivedTokenTotals {
     pub evicted_seconds_before: Option<u64>,
     pub remedy: Option<String>,
     /// Why these figures, and those for larger caches, may mislead.
-    #[serde(default)]
     pub caveat: Option<String>,
 }
 

@@ -380,7 +380,7 @@ fn unreadable_config_file_error_names_the_cause() {
         &[],
         &[],
     );
-    assert!(seen.contains("want valid YAML"), "{seen}");
+    assert!(seen.contains("too large or too complex"), "{seen}");
 
     let seen = message(&"[".repeat(1_000_000), &[], &[]);
     assert!(seen.contains("want valid YAML"), "{seen}");

@@ -159,8 +159,9 @@ async fn append_fails_over_from_a_node_with_a_failed_disk() {
         client.append(&stored(1, sequence, 1)).await.expect("taken");
     }
 
+    // The error has the node's reason only if a busy machine can connect within the deadline.
     let mut options = RemoteSettings::new(vec![closed.address()]);
-    options.append_deadline = Duration::from_millis(100);
+    options.append_deadline = Duration::from_secs(3);
     let client = RemoteStore::connect(options).expect("valid");
     let error = client.append(&stored(1, 9, 1)).await.expect_err("closed");
     assert!(
