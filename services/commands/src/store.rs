@@ -188,7 +188,7 @@ async fn ask<T>(
     }
 
     match last_error {
-        Some(error) => Err(error).context("no node of --at answers, or admits this caller"),
+        Some(error) => Err(error).context("the store does not answer, or does not admit this caller; after the loss of its leader, try again"),
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
 }

@@ -1,6 +1,6 @@
 //! Addresses of other processes, as people type them: `host:port`, where the host may be a DNS name.
 
-use std::net::Ipv6Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use hyper::http::uri::Authority;
 use serde::{Deserialize, Deserializer};
@@ -114,9 +114,15 @@ pub fn local_host_and_port(text: &str) -> Option<(&str, u16)> {
 
     let is_valid = match host.strip_prefix('[') {
         Some(bracketed) => bracketed.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
+        // The resolver would read `10.0.0.010` as 10.0.0.8, and `10.0.1` as 10.0.0.1.
+        None if is_dotted_number(host) => host.parse::<Ipv4Addr>().is_ok(),
         None => host == authority.host() && host.len() <= HOST_BYTES_MAX,
     };
     is_valid.then_some((host, authority.port_u16()?))
+}
+
+fn is_dotted_number(host: &str) -> bool {
+    host.contains('.') && host.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'.'))
 }
 
 /// The name that the certificate of `host:port`, or of a host alone, must have.
@@ -166,6 +172,9 @@ mod tests {
             "http://store-1:7400",
             "::1:7400",
             "[x]:1",
+            "10.0.0.010:1",
+            "10.0.1:1",
+            "10.0.0.256:1",
             "*:7400",
             "me@store-1:7400",
             "store 1:7400",

@@ -51,6 +51,12 @@ impl Outline {
         while let Some((Event::Scalar { value: key, .. }, key_span)) = events.next()
             && let Some((value, span)) = events.next()
         {
+            // The keys of a merged section count as those of this one.
+            if &*key == "<<" {
+                self.read_node(&value, path, events);
+                continue;
+            }
+
             let path = path.child(&*key);
             self.lines.insert(path.clone(), key_span.start.line());
             self.read_node(&value, &path, events);
@@ -126,5 +132,13 @@ z.y: {q: 1}
 
         let bare: Vec<_> = bare.iter().map(KeyPath::to_string).collect();
         assert_eq!(bare, ["a", "d.e", "d.f", "g.1.h"]);
+    }
+
+    #[test]
+    fn key_without_a_value_is_found_in_a_merged_section() {
+        let outline = Outline::of("gateway:\n  <<: {keys: }", &KeyPath::root());
+
+        let bare: Vec<_> = outline.bare_keys.iter().map(KeyPath::to_string).collect();
+        assert_eq!(bare, ["gateway.keys"]);
     }
 }

@@ -164,8 +164,8 @@ fn check_key(key: &str, stands_alone: bool) -> Result<(), &'static str> {
         Err(
             "the key has a quote, a comma or another separator; write it bare, with spaces before its attributes",
         )
-    } else if key.contains(char::REPLACEMENT_CHARACTER) {
-        Err("the key is not UTF-8; save the file as UTF-8")
+    } else if !key.is_ascii() {
+        Err("the key has a character that is not ASCII; type it anew, and save the file as UTF-8")
     } else if has_markup(key) || (stands_alone && (is_short_name(key) || is_mail_address(key))) {
         Err(
             "it looks like a heading; begin a comment with `#`, and generate a key with `openssl rand -hex 16`",
@@ -306,6 +306,8 @@ mod tests {
             "sk-1 tenant = lab",
             "sk-1 models=*-8B",
             "sk-1\u{fffd}",
+            "sk-1\u{200b}",
+            "\u{201c}sk-1\u{201d}",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }
