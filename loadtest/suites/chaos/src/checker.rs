@@ -35,6 +35,7 @@ pub(crate) struct ScorerInvariantChecker {
     pub(crate) chains: Vec<PublisherChainRecords>,
     pub(crate) findings: FindingsRecorder,
     pub(crate) random: SmallRng,
+    pub(crate) pause_factor: u32,
 }
 
 /// What one process of the scorer has reported so far.
@@ -50,7 +51,7 @@ impl ScorerInvariantChecker {
     /// Runs until aborted.
     pub(crate) async fn run(mut self) {
         let mut seen = self.new_process();
-        let pause = PAUSE * (self.engine_incarnations.len() / FLEET_MIN) as u32;
+        let pause = PAUSE * self.pause_factor * (self.engine_incarnations.len() / FLEET_MIN) as u32;
         loop {
             tokio::time::sleep(pause).await;
             if self.starts.load(Ordering::SeqCst) != seen.starts {

@@ -89,6 +89,7 @@ impl WarmEngine {
     pub(crate) async fn drive(
         warm: Arc<Mutex<Self>>,
         mut working: watch::Receiver<bool>,
+        pause_factor: u32,
         findings: FindingsRecorder,
     ) {
         while working.wait_for(|working| *working).await.is_ok() {
@@ -98,7 +99,7 @@ impl WarmEngine {
                 findings.log(&format!("warm engine: {error:#}"));
             }
             drop(warm);
-            sleep(PAUSE).await;
+            sleep(PAUSE * pause_factor).await;
         }
     }
 

@@ -86,7 +86,8 @@ impl World {
         }
 
         let warm = Arc::clone(&world.warm);
-        let driver = WarmEngine::drive(warm, world.writing.subscribe(), findings.clone());
+        let working = world.writing.subscribe();
+        let driver = WarmEngine::drive(warm, working, settings.pause_factor, findings.clone());
         world.tasks.spawn(driver);
         Ok(world)
     }
@@ -136,6 +137,7 @@ impl World {
                 chains: self.chains.clone(),
                 findings: self.findings.clone(),
                 random: SmallRng::seed_from_u64(seed ^ 0x00c4_ec4e ^ index as u64),
+                pause_factor: self.cluster.settings.pause_factor,
             };
             self.tasks.spawn(checker.run());
         }
