@@ -293,17 +293,30 @@ oldest_python() {
   esac
 }
 
+# Outside the package loadtest, scripts import their neighbours by name, so each folder is a program of its own.
+check_python_types() {
+  local file folder version program files
+  local -A programs
+  for file; do
+    folder="$(dirname "$file")"
+    version="$(oldest_python "$folder")"
+    [[ $folder != loadtest/* ]] || folder=loadtest
+    programs["$version $folder"]+="$file "
+  done
+
+  for program in "${!programs[@]}"; do
+    read -ra files <<<"${programs[$program]}"
+    "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache" \
+      --python-version "${program%% *}" "${files[@]}"
+  done
+}
+
 lint_scripts() {
-  local files folder
+  local files
   mapfile -t files < <(scripts py)
   "$linters/bin/ruff" format --config lint/ruff.toml --no-cache --check "${files[@]}"
   "$linters/bin/ruff" check --config lint/ruff.toml --no-cache "${files[@]}"
-  # Outside loadtest/, scripts import their neighbours by name, so each folder is a program of its own.
-  for folder in $(dirname "${files[@]}" | sort -u); do
-    printf '%s\n' "${files[@]}" | grep -x "$folder/[^/]*" |
-      xargs "$linters/bin/mypy" --config-file lint/mypy.ini --cache-dir "$linters/cache" \
-        --python-version "$(oldest_python "$folder")"
-  done
+  check_python_types "${files[@]}"
   scripts sh | xargs -r shellcheck
   mapfile -t files < <(scripts js)
   if [ "${#files[@]}" -gt 0 ]; then

@@ -10,6 +10,11 @@ if [[ $OSTYPE == linux* ]]; then
   flags+=(-C relocation-model=static)
 fi
 
+# Optimizing a crate's own test programs would take longer than they run.
+if [[ " $* " == *" --test "* ]]; then
+  flags+=(-C opt-level=0)
+fi
+
 # Whether all of this code is compiled once more with its unit tests.
 is_linted_with_tests() {
   [[ " $* " != *" --test "* && " $* " =~ /src/(lib|main)\.rs\  ]] &&
