@@ -188,7 +188,10 @@ async fn ask<T>(
     }
 
     match last_error {
-        Some(error) => Err(error).context("the store does not answer, or does not admit this caller; after the loss of its leader, try again"),
+        Some(error) => Err(error).context(
+            "the store does not answer, or does not admit this caller; check --at or \
+             store.addresses, and try again if its leader has just failed",
+        ),
         None => bail!("which store? give --at HOST:PORT of one of its nodes"),
     }
 }
