@@ -22,8 +22,8 @@ use crate::chains::PublisherChainRecords;
 use crate::findings::FindingsRecorder;
 use crate::revisions::RevisionTimeline;
 
-/// One attempt at one node. The limit grows by as much whenever all nodes have let it pass, because
-/// a store that always takes longer would only collect duplicates.
+/// One attempt at one node. After each round of timeouts, the attempts get this much more time.
+/// Otherwise a slow store would only collect duplicates.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Between two attempts.
